@@ -4,7 +4,8 @@
 //! * `state_store`, `raft`: where the state is kept, for a node by itself and for a cluster
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
-//! * `snapshots`, `backups`, `verify`, `copies`, `layout`: requests and background work that both kinds of node have
+//! * `duties`: its background loops; `relay`: its streams to VMs; `failure`: why a request to it has failed
+//! * `volumes`: requests and background work that both kinds of node have
 //! * `trust`: the secrets and keys of a cluster, and the handshake between its nodes; `unprotected`: what strangers could still use
 //! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `history`: the load over time
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
@@ -15,32 +16,34 @@ mod agent;
 mod alerts;
 pub mod alone;
 pub mod api;
-pub mod backups;
+mod clock;
 pub mod cluster;
-pub mod copies;
 pub mod disks;
 mod durable;
+mod duties;
 mod envelope;
 mod error;
+mod failure;
 pub mod health;
 mod history;
-mod layout;
 mod network;
+mod program;
 pub mod raft;
 mod random;
-mod salvage;
+mod relay;
 mod signals;
 mod size;
-pub mod snapshots;
 mod spawn;
 pub mod state_store;
 mod stream;
 pub mod trust;
 mod unprotected;
-pub mod verify;
+mod volumes;
 
 #[cfg(test)]
 mod fixtures;
 
 pub use error::NodeError;
+pub use program::set_program;
 pub use signals::stop_on_signals;
+pub use stream::Stream;

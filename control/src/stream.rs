@@ -11,8 +11,8 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use unibody_client::api::Problem;
-use unibody_client::connection::{Credentials, Security, describe};
+use unibody_client::api::{ErrorCode, Problem};
+use unibody_client::connection::{Credentials, Security, Untrusted, describe};
 use unibody_client::tls;
 
 use crate::spawn::spawn;
@@ -53,7 +53,7 @@ pub(crate) async fn open(
     security: Security,
     path: &str,
     passed_on: Option<&str>,
-) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, String)>> {
+) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, Problem)>> {
     let tcp = TcpStream::connect(address).await?;
     tune(&tcp)?;
     let mut stream: Box<dyn Duplex> = if security == Security::Plain {
@@ -78,7 +78,7 @@ pub(crate) async fn open(
     read_answer(stream).await
 }
 
-async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, String)>> {
+async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duplex>, (StatusCode, Problem)>> {
     let mut answer = BufReader::new(stream).take(ANSWER_MAX);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -98,10 +98,7 @@ async fn read_answer(stream: Box<dyn Duplex>) -> io::Result<Result<Box<dyn Duple
         .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
     let mut body = Vec::new();
     answer.take(length.unwrap_or(0)).read_to_end(&mut body).await?;
-    let why = match serde_json::from_slice(&body) {
-        Ok(Problem { error }) => error,
-        Err(_) => format!("the node answered {status}"),
-    };
+    let why = serde_json::from_slice(&body).unwrap_or_else(|_| format!("the node answered {status}").into());
     Ok(Err((status, why)))
 }
 
@@ -132,10 +129,11 @@ impl Stream {
             .block_on(opening)
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(|error| {
-                io::Error::other(format!(
-                    "the node at {address} can not be used: {}",
-                    describe(&error)
-                ))
+                let why = format!("the node at {address} can not be used: {}", describe(&error));
+                io::Error::other(match Untrusted::of(&error) {
+                    Some(_) => why.into(),
+                    None => ErrorCode::NodeLate.because(why),
+                })
             })?
             .map_err(|refusal| io::Error::other(refusal.1))?;
         let (socket, local) = UnixStream::pair()?;

@@ -27,6 +27,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use commands::{alert, backup, certificate, drill, history, image, snapshot, task, token, user};
 use daemon::log::LogArgs;
 use output::Out;
+use unibody_client::api::{ErrorCode, Problem};
 
 use crate::commands::{cluster, disk, events, manual, network, node, setup, top, vm, volume};
 use crate::daemon::{log, serve, spdk};
@@ -138,7 +139,7 @@ fn main() -> ExitCode {
     log::start(&command.log());
     spdk.install();
     // This path is also valid after an upgrade has replaced the file.
-    unibody_control::backups::set_program("/proc/self/exe".into());
+    unibody_control::set_program("/proc/self/exe".into());
     let out = Out { json };
     let result = match command {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
@@ -169,7 +170,8 @@ fn main() -> ExitCode {
     };
     result.unwrap_or_else(|error| {
         if json {
-            output::tell(serde_json::json!({ "error": format!("{error:#}") }));
+            let (code, error) = (ErrorCode::of(&error), format!("{error:#}"));
+            output::tell(serde_json::json!(Problem { error, code }));
         }
         eprintln!("unibody: {error:#}");
         ExitCode::from(2)

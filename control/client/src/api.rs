@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 
 use crate::layout::NewLayout;
 use crate::moves::MoveStatus;
+pub use crate::problem::{ErrorCode, Problem};
 use crate::status::{DiskStatus, VolumeStatus};
 
 /// The status of the cluster.
@@ -555,11 +556,4 @@ pub struct Changes {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, VmSummary>)]
     pub vms: BTreeMap<String, Option<VmSummary>>,
-}
-
-/// Why a request was refused.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Problem {
-    /// What is wrong, and what to do.
-    pub error: String,
 }

@@ -7,13 +7,14 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use ureq::http::Method;
 
 use crate::api::{
-    Attached, ClusterStatus, DiskSummary, Drain, EventRecord, FailOver, GivenUp, Maintenance, NetworkEdit,
-    NetworkSummary, NewNetwork, NodeMemory, OnNode, Problem, Settings, Space, Swap, VmDefinition, VmDetail,
-    VmStop, VolumeOff,
+    Attached, ClusterStatus, DiskSummary, Drain, ErrorCode, EventRecord, FailOver, GivenUp, Maintenance,
+    NetworkEdit, NetworkSummary, NewNetwork, NodeMemory, OnNode, Problem, Settings, Space, Swap,
+    VmDefinition, VmDetail, VmStop, VolumeOff,
 };
-use crate::connection::{Credentials, Security, Untrusted};
+use crate::connection::{Credentials, Security, Untrusted, is_unsent};
 use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
 use crate::layout::{Code, DefaultCode};
 use crate::local_request::LocalRequest;
@@ -100,6 +101,7 @@ impl Client {
 
     fn answer<T: DeserializeOwned>(
         &self,
+        method: Method,
         answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
     ) -> Result<T> {
         if let Err(ureq::Error::Io(error)) = &answer
@@ -107,21 +109,25 @@ impl Client {
         {
             bail!("the node at {} can not be used: {why}", self.address);
         }
+        let code = ErrorCode::unanswered(!method.is_safe() && !answer.as_ref().is_err_and(is_unsent));
         let mut answer = answer.with_context(|| {
-            format!(
+            code.because(format!(
                 "no node answers at {}: start it with `unibody node run`, or name another one with --api",
                 self.address
-            )
+            ))
         })?;
         let is_success = answer.status().is_success();
         let body = answer
             .body_mut()
             .with_config()
             .limit(ANSWER_MAX)
-            .read_to_string()?;
+            .read_to_string()
+            .map_err(|error| match error {
+                ureq::Error::BodyExceedsLimit(_) => error.to_string().into(),
+                _ => code.because(error.to_string()),
+            })?;
         if !is_success {
-            let problem: Result<Problem, _> = serde_json::from_str(&body);
-            bail!(problem.map_or(body, |problem| problem.error));
+            bail!(serde_json::from_str::<Problem>(&body).unwrap_or_else(|_| body.into()));
         }
         let text = if body.is_empty() { "null" } else { &body };
         serde_json::from_str(text).context(
@@ -130,23 +136,26 @@ impl Client {
     }
 
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.answer(self.request(ureq::Agent::get, path).call())
+        self.answer(Method::GET, self.request(ureq::Agent::get, path).call())
     }
 
     pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.answer(self.request(ureq::Agent::post, path).send_json(body))
+        self.answer(
+            Method::POST,
+            self.request(ureq::Agent::post, path).send_json(body),
+        )
     }
 
     pub(crate) fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.answer(self.request(ureq::Agent::put, path).send_json(body))
+        self.answer(Method::PUT, self.request(ureq::Agent::put, path).send_json(body))
     }
 
     pub(crate) fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.answer(self.request(ureq::Agent::delete, path).call())
+        self.answer(Method::DELETE, self.request(ureq::Agent::delete, path).call())
     }
 
     pub(crate) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<()> {
-        self.answer(self.request(ureq::Agent::put, path).send(bytes))
+        self.answer(Method::PUT, self.request(ureq::Agent::put, path).send(bytes))
     }
 
     pub(crate) fn get_bytes(&self, path: &str) -> Result<Vec<u8>> {
@@ -154,7 +163,7 @@ impl Client {
             Ok(answer) if answer.status().is_success() => {
                 Ok(answer.into_body().with_config().limit(ANSWER_MAX).read_to_vec()?)
             }
-            failed => self.answer(failed),
+            failed => self.answer(Method::GET, failed),
         }
     }
 
@@ -408,7 +417,7 @@ impl Client {
                 &mut answer.into_body().into_reader(),
                 &mut std::io::sink(),
             )?),
-            failed => self.answer(failed),
+            failed => self.answer(Method::GET, failed),
         }
     }
 

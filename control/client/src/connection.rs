@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, StreamOwned};
-use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
     TransportAdapter,
@@ -46,12 +46,30 @@ pub enum Untrusted {
 impl Untrusted {
     /// The reason of an error, if it is one of these.
     pub fn of(error: &io::Error) -> Option<Self> {
+        if let Some(Unsent(cause)) = error.get_ref()?.downcast_ref() {
+            return Untrusted::of(cause);
+        }
         match error.get_ref()?.downcast_ref()? {
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(Untrusted::NoTls),
             rustls::Error::InvalidCertificate(_) => Some(Untrusted::Certificate),
             _ => None,
         }
     }
+}
+
+/// Marks an error from before the first byte of a request.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unsent(io::Error);
+
+fn unsent(error: ureq::Error) -> ureq::Error {
+    let cause = error.into_io();
+    ureq::Error::Io(io::Error::new(cause.kind(), Unsent(cause)))
+}
+
+/// Whether a request of [`Credentials::agent`] has certainly not reached the node.
+pub fn is_unsent(error: &ureq::Error) -> bool {
+    matches!(error, ureq::Error::Io(error) if error.get_ref().is_some_and(|inner| inner.is::<Unsent>()))
 }
 
 /// The message for a connection that failed.
@@ -117,7 +135,23 @@ impl Credentials {
             warned: Arc::clone(&self.warned),
             security,
         };
-        ureq::Agent::with_parts(config, connector, DefaultResolver::default())
+        ureq::Agent::with_parts(config, connector, NodeResolver)
+    }
+}
+
+#[derive(Debug)]
+struct NodeResolver;
+
+impl Resolver for NodeResolver {
+    fn resolve(
+        &self,
+        uri: &ureq::http::Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        DefaultResolver::default()
+            .resolve(uri, config, timeout)
+            .map_err(unsent)
     }
 }
 
@@ -132,15 +166,21 @@ impl Connector for NodeConnector {
     type Out = Box<dyn Transport>;
 
     fn connect(&self, details: &ConnectionDetails, _: Option<()>) -> Result<Option<Self::Out>, ureq::Error> {
-        let tcp = || -> Result<Self::Out, ureq::Error> {
+        self.open(details).map(Some).map_err(unsent)
+    }
+}
+
+impl NodeConnector {
+    fn open(&self, details: &ConnectionDetails) -> Result<Box<dyn Transport>, ureq::Error> {
+        let tcp = || -> Result<Box<dyn Transport>, ureq::Error> {
             let tcp = TcpConnector::default().connect(details, None::<()>)?;
             Ok(Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?))
         };
         if self.security == Security::Plain {
-            return tcp().map(Some);
+            return tcp();
         }
         let error = match self.handshake(tcp()?, details) {
-            Ok(encrypted) => return Ok(Some(Box::new(encrypted))),
+            Ok(encrypted) => return Ok(Box::new(encrypted)),
             Err(error) => error,
         };
         if self.security == Security::Tls || Untrusted::of(&error) != Some(Untrusted::NoTls) {
@@ -154,11 +194,9 @@ impl Connector for NodeConnector {
             );
         }
         drop(warned);
-        tcp().map(Some)
+        tcp()
     }
-}
 
-impl NodeConnector {
     fn handshake(&self, tcp: Box<dyn Transport>, details: &ConnectionDetails) -> io::Result<Encrypted> {
         let config = details.config;
         let mut tcp = TransportAdapter::new(tcp, Arc::clone(&details.current_time));

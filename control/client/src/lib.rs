@@ -8,12 +8,14 @@
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
-//! * `url`: hides the secrets of URLs
+//! * `url`: hides the secrets of URLs; `child`: prepares the child processes of a node
+//! * `problem`: the error of a request, and its code
 
 pub mod access;
 pub mod alerts;
 pub mod api;
 pub mod backups;
+pub mod child;
 mod cluster;
 pub mod connection;
 pub mod counters;
@@ -23,6 +25,7 @@ pub mod layout;
 pub mod live;
 pub mod local_request;
 pub mod moves;
+mod problem;
 pub mod replicas;
 pub mod room;
 pub mod salvage;

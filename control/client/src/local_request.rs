@@ -107,6 +107,17 @@ pub enum LocalRequest {
 }
 
 impl LocalRequest {
+    /// Whether the request changes nothing.
+    pub fn only_reads(&self) -> bool {
+        use LocalRequest::*;
+        match self {
+            Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet => true,
+            Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } => true,
+            Vm { act, .. } => matches!(act, VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. }),
+            _ => false,
+        }
+    }
+
     /// How long a guest may take to do what the request asks of it.
     pub fn guest_timeout(&self) -> Duration {
         match self {

@@ -43,8 +43,7 @@ impl From<&Client> for Target {
 }
 
 /// How a node by itself serves a volume. A cluster chooses that itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Serving {
     /// The vhost-user socket. Without one the volume is not served.
     pub socket: Option<PathBuf>,

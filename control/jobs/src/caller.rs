@@ -8,14 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde::{Deserialize, Serialize};
 
 /// The interval at which a waiting thread checks whether its job is cancelled.
 pub(crate) const NOTICED: Duration = Duration::from_millis(200);
 
 /// What a job reports while it runs.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// Something that the operator should know. The job goes on.
     Warning(String),

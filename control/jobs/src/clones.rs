@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
-use serde::{Deserialize, Serialize};
 use unibody_client::Target;
 use unibody_client::snapshots::Kind;
 use unibody_state::is_name;
@@ -21,8 +20,7 @@ const BATCH: usize = 50;
 const SNAPSHOT_SECONDS: u32 = 6 * 3600;
 
 /// Clones to make of a volume or a VM.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Clones {
     /// What to clone.
     pub name: String,

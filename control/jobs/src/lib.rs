@@ -1,6 +1,6 @@
 //! What takes more than one request to a node: imports, exports, clones, backups, new VMs and drills.
 //!
-//! A [`Job`] is a request that can be written as JSON. It runs with a [`Target`](unibody_client::Target) and a [`Caller`], which
+//! A job runs with a [`Target`](unibody_client::Target) and a [`Caller`], which
 //! gets its [`Event`]s and can cancel it. No job prints or handles signals. A job that reads or writes volumes must run on the
 //! machine of its node.
 //!
@@ -15,7 +15,6 @@ pub mod clones;
 pub mod drill;
 pub mod host;
 pub mod image;
-mod job;
 pub mod load;
 mod nbd;
 mod snapshot_reader;
@@ -29,7 +28,6 @@ pub mod volumes;
 use std::time::{Duration, SystemTime};
 
 pub use caller::{Caller, Event};
-pub use job::Job;
 
 /// The time since 1970. Its nanoseconds make names unique.
 fn now() -> Duration {

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use unibody_client::Client;
-use unibody_client::api::{ClusterStatus, DiskSummary};
+use unibody_client::api::{ClusterStatus, DiskSummary, ErrorCode};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{Programs, RestartStatus};
 
@@ -23,8 +22,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 const OPENED_PER_MS: (u64, u64) = (256 << 20, 2 << 30);
 
 /// A request to restart nodes in place.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Upgrade {
     /// Only this node, even if it runs its installed program already. Otherwise all that do not.
     pub node: Option<String>,
@@ -54,9 +52,12 @@ fn retry<T>(caller: &Caller, timeout: Duration, mut step: impl FnMut() -> Result
 /// The status, if the cluster can do without any one node for a moment.
 fn healthy(client: &Client) -> Result<ClusterStatus> {
     let status = client.status()?;
-    ensure!(status.confirmed, "no majority of the nodes answers");
+    ensure!(
+        status.confirmed,
+        ErrorCode::NoMajority.because("no majority of the nodes answers")
+    );
     if let Some(node) = status.nodes.iter().find(|node| !node.alive) {
-        bail!("node {} does not answer", node.name);
+        bail!(ErrorCode::NodeLate.because(format!("node {} does not answer", node.name)));
     }
     if let Some(disk) = status
         .disks

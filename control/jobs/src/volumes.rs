@@ -1,7 +1,7 @@
 //! Creates volumes and images, empty or from a disk image.
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use unibody_client::api::NewVolume;
 use unibody_client::layout::{NewLayout, Scheme};
 use unibody_client::status::VolumeStatus;
@@ -12,8 +12,7 @@ use crate::image::{Format, Import, Origin};
 use crate::space::{self, Data, Space};
 
 /// Creates a volume. One whose import fails is deleted.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct CreateVolume {
     /// Its name.
     pub name: String,
@@ -26,17 +25,14 @@ pub struct CreateVolume {
     /// See [`NewVolume`].
     pub mirror: Option<u32>,
     /// See [`NewVolume`].
-    #[serde(default)]
     pub layout: NewLayout,
     /// See [`NewVolume`].
     pub stripe_width: Option<u32>,
     /// See [`NewVolume`].
     pub stripe_unit: Option<u64>,
     /// Whether writes are refused.
-    #[serde(default)]
     pub read_only: bool,
     /// For a node by itself.
-    #[serde(default)]
     pub serving: Serving,
     /// In a cluster: the node that will use it.
     pub near: Option<String>,
@@ -177,8 +173,7 @@ pub(crate) fn fill(target: &Target, name: &str, import: Import, caller: &Caller)
 }
 
 /// Imports a disk image as an image, from which VMs and volumes are cloned.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct CreateImage {
     /// Its name.
     pub name: String,

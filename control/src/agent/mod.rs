@@ -329,7 +329,7 @@ impl Agent {
         let mut notices = self.notices.list();
         notices.extend_from_slice(&self.limits.notices);
         notices.extend(self.disks.without_log(state));
-        notices.extend(crate::verify::notices(state, self.context.me));
+        notices.extend(crate::volumes::verify::notices(state, self.context.me));
         NodeStatus {
             disks: self.disks.status(state, shards),
             volumes,

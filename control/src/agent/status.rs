@@ -129,7 +129,10 @@ pub(crate) fn volume_status(
     status.counters = counters(mirror);
     if record.layout.code.is_some() || !record.columns.is_empty() {
         let coding = &mirror.coding;
-        status.coded = Some(Box::new(crate::layout::coded_status(coding, record.mirror)));
+        status.coded = Some(Box::new(crate::volumes::layout::coded_status(
+            coding,
+            record.mirror,
+        )));
         status.counters.extend([
             ("stripes_written", coding.stripes_written),
             ("extents_shed", coding.extents_shed),

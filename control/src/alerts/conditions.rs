@@ -7,6 +7,7 @@ use unibody_client::status::DiskHealth;
 use unibody_state::{BackupSchedule, FULL_PERCENT, State};
 
 use crate::access::certificates;
+use crate::unprotected::some_of;
 
 /// The kinds that alerts treat differently from others.
 pub(crate) const MAINTENANCE: &str = "node-maintenance";
@@ -31,13 +32,6 @@ fn condition(
         text: text.into(),
         parent: None,
         acknowledged: false,
-    }
-}
-
-fn some(names: &[&str]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
     }
 }
 
@@ -219,7 +213,7 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
                 "{}. Volumes: {}",
                 why.as_deref()
                     .unwrap_or("Bring back the disks and nodes that are missing"),
-                some(&lost)
+                some_of(&lost).unwrap_or_default()
             ),
         )
     });
@@ -230,7 +224,7 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
             Notice,
             "",
             "Missing copies are being rebuilt".into(),
-            format!("Volumes: {}", some(names)),
+            format!("Volumes: {}", some_of(names).unwrap_or_default()),
         )),
         (names, _) => Some(condition(
             "data-degraded",
@@ -239,7 +233,7 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
             "Some data lacks a copy".into(),
             format!(
                 "It heals when its disk returns, or when another one can take it. Volumes: {}",
-                some(names)
+                some_of(names).unwrap_or_default()
             ),
         )),
     };
@@ -256,7 +250,7 @@ fn of_losses(status: &ClusterStatus) -> Option<Condition> {
         "Volume {}: {}. Volumes: {}",
         names.first()?,
         reasons[0],
-        some(&names)
+        some_of(&names).unwrap_or_default()
     );
     Some(condition(
         "data-lost",
@@ -370,7 +364,12 @@ fn of_vms(status: &ClusterStatus) -> Vec<Condition> {
         first.severity,
         "",
         format!("{} VMs have problems", names.len()),
-        format!("{}. {}: {}", some(&names), first.title, first.text),
+        format!(
+            "{}. {}: {}",
+            some_of(&names).unwrap_or_default(),
+            first.title,
+            first.text
+        ),
     )]
 }
 
@@ -389,7 +388,10 @@ fn of_backups(state: &State, now: u64) -> Option<Condition> {
         "backup",
         Warning,
         "",
-        format!("Scheduled backups are behind: {}", some(&names)),
+        format!(
+            "Scheduled backups are behind: {}",
+            some_of(&names).unwrap_or_default()
+        ),
         format!("{}: {why}", names[0]),
     ))
 }
@@ -402,7 +404,10 @@ pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
             "certificate",
             Notice,
             "authority",
-            format!("The web authority may not certify {}", some(&outside)),
+            format!(
+                "The web authority may not certify {}",
+                some_of(&outside).unwrap_or_default()
+            ),
             "`unibody certificate renew` draws a new one, which browsers have to trust again",
         ));
     }

@@ -316,7 +316,7 @@ impl Alone {
 
     /// Refuses to give up the last readable replicas, unless the operator insists.
     fn check_replaced(&self, replaced: Replaced) -> Result<(), NodeError> {
-        let needed = crate::salvage::why_needed(&self.state(), Disk(replaced.uuid), |disk| {
+        let needed = crate::volumes::salvage::why_needed(&self.state(), Disk(replaced.uuid), |disk| {
             self.agent.disks.is_online(disk)
         });
         if let Some(why) = needed.filter(|_| !replaced.lost) {

@@ -7,7 +7,7 @@ use unibody_client::text::chain;
 use super::{Alone, Handle};
 use crate::disks::wait_until_released;
 use crate::error::NodeError;
-use crate::snapshots::Failed;
+use crate::volumes::Failed;
 
 impl Handle {
     pub(super) fn answer(&self, request: Request) -> Response {
@@ -41,26 +41,28 @@ impl Handle {
                 self.call(move |node| node.resize(&name, size).map(|()| node.warning()))
             }
             Request::VolumeDelete { name } => self.call(move |node| node.delete(&name)).map(null),
-            Request::VolumeMirror { name, copies } => crate::copies::set(self, &name, &copies)
+            Request::VolumeMirror { name, copies } => crate::volumes::copies::set(self, &name, &copies)
                 .map(Value::from)
                 .map_err(wrong),
-            Request::VolumeLayout { name, change } => crate::copies::set_layout(self, &name, &change)
-                .map(Value::from)
-                .map_err(wrong),
-            Request::VolumeLimit { name, change } => crate::copies::set_limit(self, &name, &change)
+            Request::VolumeLayout { name, change } => {
+                crate::volumes::copies::set_layout(self, &name, &change)
+                    .map(Value::from)
+                    .map_err(wrong)
+            }
+            Request::VolumeLimit { name, change } => crate::volumes::copies::set_limit(self, &name, &change)
                 .map(|rates| json!(rates))
                 .map_err(wrong),
             Request::VolumeVerify { name, action } => {
-                let summary = crate::verify::perform(self, &name, action.as_ref());
+                let summary = crate::volumes::verify::perform(self, &name, action.as_ref());
                 summary.map(|summary| json!(summary)).map_err(wrong)
             }
             Request::VolumeSalvage { name, request } => {
                 let (state, outage) = self.call(|node| Ok((node.state(), node.outage())))?;
-                let plan = crate::salvage::perform(self, &state, &outage, &name, request.as_ref());
+                let plan = crate::volumes::salvage::perform(self, &state, &outage, &name, request.as_ref());
                 plan.map(|plan| json!(plan)).map_err(wrong)
             }
-            Request::Snapshots(request) => crate::snapshots::perform(self, &request).map_err(wrong),
-            Request::Backups { request } => crate::backups::perform(self, request).map_err(wrong),
+            Request::Snapshots(request) => crate::volumes::snapshots::perform(self, &request).map_err(wrong),
+            Request::Backups { request } => crate::volumes::backups::perform(self, request).map_err(wrong),
             Request::DiskAdd { spec } => self.open(move |node| Ok((node.add(&spec)?, None))),
             Request::DiskFail { disk, force } => self
                 .call(move |node| node.fail(&disk, force))

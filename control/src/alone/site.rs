@@ -9,16 +9,17 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{Command, Disk, LayoutCommand, Named, NodeId, Purpose, Refused, SnapshotCommand, State};
 
 use super::{Alone, Handle};
-use crate::backups::Runs;
 use crate::error::NodeError;
-use crate::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Failed, Site, Surveyed};
 use crate::spawn::spawn;
 use crate::state_store::file::ExecuteError;
-use crate::verify;
+use crate::volumes::backups::Runs;
+use crate::volumes::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Surveyed};
+use crate::volumes::verify;
+use crate::volumes::{Failed, Site};
 
 impl From<NodeError> for Failed {
     fn from(error: NodeError) -> Self {
-        Failed::Other(chain(&error))
+        Failed::Other(chain(&error).into())
     }
 }
 
@@ -38,7 +39,7 @@ impl Site for Handle {
             self.call(move |node| node.commit(&command))
                 .map_err(|error| chain(&error))
         };
-        cutting.run(commit).map_err(Failed::Other)
+        cutting.run(commit).map_err(|why| Failed::Other(why.into()))
     }
 
     fn delete_volume(&self, volume: &Named) -> Result<(), Failed> {
@@ -89,11 +90,11 @@ impl Alone {
         let look = |state: Arc<State>| (Chores::are_possible(&state), Arc::clone(&state.backups));
         spawn("chores", move || {
             while let Ok((are_possible, backups)) = site.state().map(look) {
-                if runs.have_work(&backups, true, snapshots::now()) {
-                    runs.step(&site, true, snapshots::now());
+                if runs.have_work(&backups, true, crate::clock::now()) {
+                    runs.step(&site, true, crate::clock::now());
                 }
                 if are_possible {
-                    chores.run(&site, snapshots::now());
+                    chores.run(&site, crate::clock::now());
                 }
                 std::thread::sleep(CHORES_INTERVAL);
             }

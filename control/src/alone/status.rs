@@ -7,7 +7,7 @@ use unibody_client::status::{NodeStatus, VolumeStatus, plain_among_encrypted};
 use super::Alone;
 use crate::agent::disks::Missing;
 use crate::disks::Phase;
-use crate::salvage::Outage;
+use crate::volumes::salvage::Outage;
 
 impl Alone {
     pub(super) fn outage(&self) -> Outage {
@@ -23,10 +23,11 @@ impl Alone {
                 .iter()
                 .find(|own| own.phase == Phase::Opening && own.uuid.is_none_or(|uuid| uuid == disk.0))
             {
-                Some(own) => outage
-                    .uncertain
-                    .insert(disk, format!("disk {} is being opened. Try again", own.name)),
-                None => outage.away.insert(disk, disks.name_of(disk)),
+                Some(own) => drop(outage.uncertain.insert(
+                    disk,
+                    format!("disk {} is being opened. Try again", own.name).into(),
+                )),
+                None => drop(outage.away.insert(disk, disks.name_of(disk))),
             };
         }
         outage
@@ -70,11 +71,11 @@ impl Alone {
                 .volumes
                 .get(&volume.name)
                 .into_iter()
-                .for_each(|record| crate::layout::describe(state, record, volume));
+                .for_each(|record| crate::volumes::layout::describe(state, record, volume));
         }
         let outage = self.outage();
         for volume in &mut status.volumes {
-            crate::salvage::describe(state, &outage, volume);
+            crate::volumes::salvage::describe(state, &outage, volume);
         }
         let ending = self.agent.volumes.ending();
         let hanging = ending
@@ -85,9 +86,10 @@ impl Alone {
             state: "offline".into(),
             ..VolumeStatus::default()
         }));
-        status
-            .notices
-            .extend(crate::backups::warnings(&state.backups, crate::snapshots::now()));
+        status.notices.extend(crate::volumes::backups::warnings(
+            &state.backups,
+            crate::clock::now(),
+        ));
         status
     }
 }

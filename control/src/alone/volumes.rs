@@ -178,7 +178,7 @@ impl Alone {
                 spec.name
             ))
         })?;
-        let (layout, mirror) = crate::layout::of_new(&self.state(), &spec.layout, spec.mirror)?;
+        let (layout, mirror) = crate::volumes::layout::of_new(&self.state(), &spec.layout, spec.mirror)?;
         self.check_coded(&layout)?;
         let stripe_width = spec
             .stripe_width
@@ -304,10 +304,7 @@ impl Alone {
     pub(super) fn resize(&mut self, name: &str, size: u64) -> Result<(), NodeError> {
         self.check_attached(name)?;
         let (state, name) = (self.state(), name.to_owned());
-        let volume = state
-            .volumes
-            .get(&name)
-            .ok_or_else(|| Refused::NoVolume(name.clone()))?;
+        let volume = state.volume(&name)?;
         let count = volume
             .geometry()
             .chunks(size)

@@ -1,29 +1,15 @@
 //! What only the memory of each node has: its present load, and how far its tasks are.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use unibody_client::tasks::Progress;
 use unibody_state::NodeId;
 
 use super::Api;
+use crate::duties::tasks::Running;
 use crate::history::Loads;
 
 const PATH: &str = "/v1/live/node";
-
-/// What the runner of a task has reported.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Reports {
-    pub(super) progress: Option<Progress>,
-    pub(super) steps: Vec<String>,
-    pub(super) notes: Vec<String>,
-}
-
-/// The running tasks by id.
-pub(super) type Running = BTreeMap<String, Reports>;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -34,17 +20,17 @@ pub(super) struct Activity {
 
 fn own(api: &Api) -> Activity {
     Activity {
-        loads: api.0.loads.borrow().clone(),
-        tasks: api.0.running.borrow().clone(),
+        loads: api.duties.loads.borrow().clone(),
+        tasks: api.duties.running.borrow().clone(),
     }
 }
 
 /// The activity of a node. It is empty if the node does not answer.
 pub(super) async fn of(api: &Api, node: NodeId) -> Activity {
-    match node == api.0.me {
+    match node == api.me {
         true => own(api),
         false => api
-            .call(&api.0.cluster.view().state, node, PATH.into(), None)
+            .get(&api.cluster.view().state, node, PATH.into())
             .await
             .unwrap_or_default(),
     }
@@ -54,7 +40,7 @@ pub(super) async fn of(api: &Api, node: NodeId) -> Activity {
 pub(super) async fn of_all(api: &Api) -> Activity {
     let mut all = own(api);
     for other in api
-        .get_from_others::<Activity>(&api.0.cluster.view().state, PATH)
+        .get_from_others::<Activity>(&api.cluster.view().state, PATH)
         .await
         .into_iter()
         .flat_map(|(_, answer)| answer)

@@ -14,11 +14,11 @@ use unibody_state::Role;
 use super::Api;
 use super::connections::Connection;
 use super::events::record_refusal;
-use super::failure::{Failure, forbidden};
 use super::roles::{self, Need};
 use super::server::Plain;
 use crate::access::{Credential, Identity, SESSION_SECONDS};
-use crate::snapshots::now;
+use crate::clock::now;
+use crate::failure::{EFFECTS, Effects, Failure, forbidden};
 use crate::stream::PASSED_ON;
 
 /// Longest body of a request, and of one without a credential, bytes.
@@ -46,8 +46,8 @@ pub(super) struct Permit {
 
 impl Permit {
     fn identify(&self) -> Result<Identity, Failure> {
-        let cluster = &self.api.0.cluster;
-        self.api.0.keys.get().identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
+        let cluster = &self.api.cluster;
+        self.api.keys.get().identify(&cluster.view().state, &self.token, now()).ok_or_else(|| {
             let why = match self.token.split_once('.') {
                 Some(("session", _)) => "the session has ended: log in again",
                 Some(("token", _)) => "the token is wrong, has expired or was removed: an admin makes another with `unibody token add`",
@@ -59,7 +59,7 @@ impl Permit {
     }
 
     fn check(&self, who: Identity) -> Result<Identity, Failure> {
-        let cluster = &self.api.0.cluster;
+        let cluster = &self.api.cluster;
         require(&who, self.role)?;
         match cluster.since_lease().is_none_or(|time| time > OUT_OF_TOUCH)
             && who.credential != Credential::ApiToken
@@ -124,11 +124,11 @@ pub(super) async fn read_body(
         // The client may also have disconnected. Then nothing reads this answer.
         Ok(Err(_)) => Err(Failure(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the body is longer than {} KiB", most >> 10),
+            format!("the body is longer than {} KiB", most >> 10).into(),
         )),
         Err(_) => Err(Failure(
             StatusCode::REQUEST_TIMEOUT,
-            format!("the body did not arrive within {} s", timeout.as_secs()),
+            format!("the body did not arrive within {} s", timeout.as_secs()).into(),
         )),
     }
 }
@@ -152,7 +152,7 @@ fn warn_of_plain_http(peer: SocketAddr, answer: &mut Response) {
 /// Checks the credential of a request, and adds its [`Identity`] and its [`Permit`] unless the route needs none.
 fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
     let (method, token) = (head.method.as_str(), bearer(&head.headers).to_owned());
-    let need = roles::need(method, route);
+    let need = api.roles.need(method, route);
     let exposed = || {
         forbidden(
             "passwords, sessions, named tokens and a rotated API token are not accepted over plain HTTP: use https://",
@@ -161,12 +161,10 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
     let role = match need {
         Some(Need::Nothing) if !head.method.is_safe() && is_exposed(head) => return Err(exposed()),
         Some(Need::Nothing) => return Ok(()),
-        _ if matches!(token.split_once('.'), Some(("task" | "lister", _)))
-            && roles::is_for_tasks(method, route) =>
-        {
+        Some(Need::RoleOrTask(_)) if matches!(token.split_once('.'), Some(("task" | "lister", _))) => {
             Role::Viewer
         }
-        Some(Need::Role(role) | Need::Fresh(role)) => role,
+        Some(Need::Role(role) | Need::RoleOrTask(role) | Need::Fresh(role)) => role,
         None => Role::Viewer,
     };
     let permit = Permit { api, token, role };
@@ -245,7 +243,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
             Credential::NamedToken | Credential::Session { .. }
         )
     });
-    let share = person.map(|who| api.0.shares.take(&who.user, is_upload));
+    let share = person.map(|who| api.clients.shares.take(&who.user, is_upload));
     if let Some(None) = share {
         let why = "you have too many requests in progress at this node: wait for their answers";
         return (
@@ -261,7 +259,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
         .filter(|who| who.credential == Credential::ApiToken)
         .and(extensions.get::<Plain>())
         .copied();
-    let mut answer = next.run(request).await;
+    let mut answer = EFFECTS.scope(Effects::default(), next.run(request)).await;
     if let Some(Plain(peer)) = plain {
         warn_of_plain_http(peer, &mut answer);
     }

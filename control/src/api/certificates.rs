@@ -1,23 +1,20 @@
 //! Shows, installs and renews the certificates for browsers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use tokio::sync::Mutex;
+use axum::http::StatusCode;
 use unibody_client::access::{Certificates, NewCertificate};
 use unibody_client::tls;
-use unibody_state::{AccessCommand, Command, FORMAT_WITH_USERS, WebCertificates};
+use unibody_state::{AccessCommand, Command};
 
 use super::extract::JsonBody;
-use super::failure::{Failure, bad_request, conflict};
 use super::{Api, Done};
 use crate::access::certificates;
-use crate::snapshots::now;
-
-/// How often the leader checks whether the nodes need another certificate.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+use crate::clock::now;
+use crate::duties::certificates::install;
+use crate::failure::bad_request;
 
 /// Chooses the certificate for each connection of a browser.
 pub(super) fn for_browsers(
@@ -31,42 +28,6 @@ pub(super) fn for_browsers(
             .ok()
             .map(Arc::new)
     })
-}
-
-async fn install(api: &Api, made: Result<WebCertificates, rcgen::Error>) -> Done {
-    let web = made.map_err(|error| {
-        conflict(format!(
-            "no certificate can be made for the nodes' addresses: {error}"
-        ))
-    })?;
-    api.propose_no_content(Command::Access(AccessCommand::Web(web.into())))
-        .await
-}
-
-pub(super) async fn renew_if_due(api: &Api) -> Result<(), Failure> {
-    static TURN: Mutex<()> = Mutex::const_new(());
-    let _turn = TURN.lock().await;
-    // An older state could bring back an authority that was replaced.
-    let (view, is_confirmed) = api.view().await;
-    match certificates::due(&view.state, now()) {
-        Some(due) if is_confirmed => install(api, due.make(&view.state, now())).await.map(drop),
-        _ => Ok(()),
-    }
-}
-
-/// While this node leads, keeps the certificates valid for all nodes.
-pub(super) async fn keep(api: Api) {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let view = api.0.cluster.view();
-        if api.0.cluster.is_leader()
-            && view.state.format >= FORMAT_WITH_USERS
-            && certificates::due(&view.state, now()).is_some()
-        {
-            // If this fails, the next round tries again.
-            renew_if_due(&api).await.ok();
-        }
-    }
 }
 
 /// The certificates for browsers, without their keys.
@@ -101,5 +62,6 @@ pub(super) async fn remove_certificate(State(api): State<Api>) -> Done {
 /// Draws a new web authority for the present nodes. Browsers have to trust it anew.
 #[utoipa::path(post, path = "/v1/certificate/renew", responses((status = 204)))]
 pub(super) async fn renew_authority(State(api): State<Api>) -> Done {
-    install(&api, certificates::found(&api.view().await.0.state, now())).await
+    install(&api, certificates::found(&api.view().await.0.state, now())).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -12,11 +12,10 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_client::tasks::Device;
 
-use super::Api;
-use super::ask::PASSED_ON;
 use super::extract::Path;
-use super::failure::{Failure, unavailable};
-use super::names::find_node;
+use super::{Api, Reply};
+use crate::failure::{find_node, unavailable};
+use crate::stream::PASSED_ON;
 
 /// A line of `lsblk`.
 #[derive(Deserialize)]
@@ -90,14 +89,14 @@ pub(super) async fn devices(
     State(api): State<Api>,
     Path(node): Path<String>,
     headers: HeaderMap,
-) -> Result<Json<Vec<Device>>, Failure> {
+) -> Reply<Vec<Device>> {
     // A device that hangs must not take a thread for each request.
     static TURN: Semaphore = Semaphore::const_new(1);
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let node = find_node(&view.state, &node)?;
-    if node != api.0.me && !headers.contains_key(PASSED_ON) {
+    if node != api.me && !headers.contains_key(PASSED_ON) {
         return api
-            .call(&view.state, node, format!("/v1/nodes/{node}/devices"), None)
+            .get(&view.state, node, format!("/v1/nodes/{node}/devices"))
             .await
             .map(Json)
             .map_err(unavailable);

@@ -10,25 +10,25 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use unibody_client::api::GivenUp;
+use unibody_client::api::{ErrorCode, GivenUp};
 use unibody_client::layout::DiskClass;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::DiskStatus;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{AbsentDisk, Command, Disk, FORMAT_WITH_STAMPS, NodeId, State as Control, parts};
 
-use super::ask::Reported;
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, bad_request, conflict};
-use super::names::name_of;
-use super::propose::check_format;
-use super::{Api, Done};
+use super::{Api, Done, Reply};
+use crate::cluster::handle::ask::Reported;
+use crate::cluster::handle::outage::{online, why_uncertain};
+use crate::cluster::handle::propose::check_format;
 use crate::cluster::older_copies;
 use crate::disks::last_copies;
-use crate::salvage::{Outage, why_needed};
+use crate::failure::{Failure, bad_request, conflict};
+use crate::volumes::salvage::why_needed;
 
 /// Sets the class of a disk. The data of volumes that name another class moves away.
-#[utoipa::path(post, path = "/v1/disks/{disk}/class", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), request_body = DiskClass, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/disks/{disk}/class", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), request_body = DiskClass, responses((status = 204)))]
 pub(super) async fn set_disk_class(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -45,13 +45,13 @@ pub(super) async fn set_disk_class(
 
 /// Removes a disk for good: its replicas move to other disks, then the cluster forgets it. Refused if the only copies
 /// that can be read would be lost.
-#[utoipa::path(delete, path = "/v1/disks/{disk}", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/disks/{disk}", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204)))]
 pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let found = match KnownDisk::by_name(&api, &name).await? {
         Named::Known(found) => found,
         // The cluster has forgotten the disk, but its node still lists it.
         Named::LeftOver(node, disk) => {
-            let view = api.0.cluster.view();
+            let view = api.cluster.view();
             let forget = LocalRequest::DiskForget { disk };
             let answer = api.ask(&view.state, node, forget).await;
             return answer.map(|_| StatusCode::NO_CONTENT).map_err(conflict);
@@ -81,11 +81,8 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
 /// Gives up the data on a disk that cannot be read. The answer lists the parts of volumes that have no other readable
 /// copy now. A part that has an in-sync copy on another disk becomes readable again when that disk returns. Any other
 /// part waits for a salvage if it has an older copy, and is otherwise lost until it is written again.
-#[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn give_up_disk(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<Json<GivenUp>, Failure> {
+#[utoipa::path(post, path = "/v1/disks/{disk}/give-up", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 200, body = GivenUp)))]
+pub(super) async fn give_up_disk(State(api): State<Api>, Path(name): Path<String>) -> Reply<GivenUp> {
     let Named::Known(found) = KnownDisk::by_name(&api, &name).await? else {
         let why = format!("disk {name} has no data of the cluster: remove it without --lost");
         return Err(conflict(why));
@@ -109,7 +106,7 @@ pub(super) async fn give_up_disk(
 
 /// Accepts the old data of every disk that is an older copy of itself and has no newer copy in service. All later
 /// writes are lost.
-#[utoipa::path(post, path = "/v1/disks/{disk}/accept-older", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/disks/{disk}/accept-older", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204)))]
 pub(super) async fn accept_older_disk(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let Named::Known(found) = KnownDisk::by_name(&api, &name).await? else {
         return Err(conflict(format!("disk {name} is not an older copy of itself")));
@@ -121,14 +118,16 @@ pub(super) async fn accept_older_disk(State(api): State<Api>, Path(name): Path<S
 /// Finds a disk of this node by its name or identity, if it is in service.
 fn own_disk<'a>(api: &Api, reported: &'a Reported, name: &str) -> Option<&'a DiskStatus> {
     let matches = |disk: &&DiskStatus| disk.state == "online" && (disk.name == name || disk.uuid == name);
-    reported.get(&api.0.me)?.disks.iter().find(matches)
+    reported.get(&api.me)?.disks.iter().find(matches)
 }
 
 /// Refuses to take a disk of this node out of service if it has the only readable copy of some chunk.
 pub(super) async fn check_copies(api: &Api, state: &Arc<Control>, name: &str) -> Result<(), Failure> {
     let reported = api.disk_reports(state).await;
-    if !reported.contains_key(&api.0.me) {
-        return Err(conflict("the node is busy: try again, or use --force"));
+    if !reported.contains_key(&api.me) {
+        return Err(conflict(
+            ErrorCode::NodeLate.because("the node is busy: try again, or use --force"),
+        ));
     }
     let found = own_disk(api, &reported, name);
     let matches = |disk: &&Disk| found.is_some_and(|found| found.uuid == disk.to_string());
@@ -148,34 +147,6 @@ pub(super) async fn find_leaving(api: &Api, state: &Arc<Control>, name: &str) ->
     let mut known = state.disks.iter();
     let (disk, record) = known.find(|(disk, _)| disk.to_string() == found.uuid)?;
     (record.out && !record.drained).then_some(disk.0)
-}
-
-/// The identities of all disks that are in service.
-fn online(reported: &Reported) -> BTreeSet<String> {
-    let disks = reported.values().flat_map(|node| &node.disks);
-    let online = disks.filter(|disk| disk.state == "online");
-    online.map(|disk| disk.uuid.clone()).collect()
-}
-
-/// The disks that are not in service, and the volumes that are held back.
-pub(super) fn outage(state: &Control, reported: &Reported) -> Outage {
-    let (online, mut outage) = (online(reported), Outage::default());
-    for (&disk, record) in state
-        .disks
-        .iter()
-        .filter(|(disk, _)| !online.contains(&disk.to_string()))
-    {
-        match why_uncertain(state, reported, disk) {
-            Some(why) => outage.uncertain.insert(disk, why),
-            None => outage
-                .away
-                .insert(disk, format!("{disk} of node {}", name_of(state, record.node))),
-        };
-    }
-    outage
-        .held_back
-        .extend(reported.values().flat_map(|node| node.held_back.clone()));
-    outage
 }
 
 /// The disk that a request names.
@@ -218,7 +189,7 @@ impl KnownDisk {
             },
             (None, []) => {
                 let why = format!("there is no disk {name}: see `unibody disk list`");
-                return Err(Failure(StatusCode::NOT_FOUND, why));
+                return Err(Failure(StatusCode::NOT_FOUND, why.into()));
             }
             (None, _) => {
                 let why =
@@ -241,9 +212,9 @@ impl KnownDisk {
             return Ok(true);
         }
         match why_uncertain(&self.state, &self.reported, self.disk) {
-            Some(why) => Err(conflict(format!(
-                "it is not known whether disk {name} can be read: {why}"
-            ))),
+            Some(why) => Err(conflict(
+                why.reworded(format!("it is not known whether disk {name} can be read: {why}")),
+            )),
             None => Ok(false),
         }
     }
@@ -288,75 +259,5 @@ impl KnownDisk {
     /// For each volume, the number of chunks that are in sync on the disk and cannot be read from any other disk.
     fn only_copies(&self) -> BTreeMap<String, u64> {
         self.state.alone_on(self.disk, |disk| self.is_online(disk))
-    }
-}
-
-/// Explains why a disk may be in service although no node reports that. `None` if it is certainly out of service.
-fn why_uncertain(state: &Control, reported: &Reported, disk: Disk) -> Option<String> {
-    let node = state.disks.get(&disk)?.node;
-    let (name, uuid) = (name_of(state, node), disk.to_string());
-    let Some(status) = reported.get(&node) else {
-        let is_dead = reported.values().any(|status| status.gone.contains(&node));
-        return (!is_dead).then(|| {
-            format!(
-                "node {name} does not answer, and may only be slow. Try again: the cluster knows within seconds whether a node is dead. If this \
-                 does not change, end the node's process first"
-            )
-        });
-    };
-    // The identity of a disk may be missing in the status while the disk is being opened.
-    let may_be_this_disk =
-        |disk: &DiskStatus| disk.state == "opening" && (disk.uuid.is_empty() || disk.uuid == uuid);
-    status.disks.iter().any(may_be_this_disk).then(|| {
-        format!(
-            "node {name} is still opening its disks. Try again; if that does not end, pull the disk out, or end the node's process"
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use unibody_client::status::NodeStatus;
-    use unibody_state::fixtures::state_with;
-
-    use super::*;
-
-    #[test]
-    fn a_disk_is_out_of_service_only_if_its_node_says_so_or_is_dead() {
-        let (disk, here, leader) = (Disk(DiskUuid(7)), NodeId::LOCAL, NodeId(2));
-        let state = state_with([disk.0]);
-        let with_disks = |disks: &[(&str, &str)]| {
-            let disk = |&(uuid, state): &(&str, &str)| DiskStatus {
-                uuid: uuid.into(),
-                state: state.into(),
-                ..DiskStatus::default()
-            };
-            NodeStatus {
-                disks: disks.iter().map(disk).collect(),
-                ..NodeStatus::default()
-            }
-        };
-        let leader_reports = |gone: &[NodeId]| NodeStatus {
-            gone: gone.to_vec(),
-            ..NodeStatus::default()
-        };
-        let is_certain = |reported: Vec<(NodeId, NodeStatus)>| {
-            why_uncertain(&state, &reported.into_iter().collect(), disk).is_none()
-        };
-        assert!(!is_certain(vec![]), "no node has answered");
-        assert!(
-            !is_certain(vec![(leader, leader_reports(&[]))]),
-            "the disk's node may only be slow"
-        );
-        assert!(is_certain(vec![(leader, leader_reports(&[here]))]));
-        let uuid = disk.to_string();
-        let node_reports = |disks: &[(&str, &str)]| is_certain(vec![(here, with_disks(disks))]);
-        assert!(node_reports(&[(&uuid, "failed")]) && node_reports(&[(&uuid, "leaving")]));
-        assert!(node_reports(&[("8", "opening")]), "another disk is being opened");
-        assert!(!node_reports(&[(&uuid, "opening")]));
-        assert!(
-            !node_reports(&[("8", "online"), ("", "opening")]),
-            "the disk that is being opened may be this one"
-        );
     }
 }

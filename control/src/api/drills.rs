@@ -16,9 +16,11 @@ use unibody_state::{
 };
 
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, bad_request, conflict};
-use super::names::name_of;
-use super::{Api, Done, room, volumes};
+use super::{Api, Done, Reply};
+use crate::cluster::handle::propose::check_format;
+use crate::cluster::handle::room;
+use crate::cluster::handle::volumes::status_at;
+use crate::failure::{Failure, bad_request, conflict, name_of};
 
 /// The largest volume of a drill. Its program keeps four bytes for each block.
 const BYTES_MAX: u64 = 256 << 30;
@@ -42,7 +44,7 @@ fn find_disks(state: &Control, names: &[String]) -> Result<BTreeSet<Disk>, Failu
 }
 
 /// Begins a drill, with a volume of its own that has its name. It has to be renewed every few seconds.
-#[utoipa::path(put, path = "/v1/drills/{name}", params(("name" = String, Path)), request_body = NewDrill, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(put, path = "/v1/drills/{name}", params(("name" = String, Path)), request_body = NewDrill, responses((status = 204)))]
 pub(super) async fn begin_drill(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -50,24 +52,14 @@ pub(super) async fn begin_drill(
 ) -> Done {
     let (view, _) = api.view().await;
     let state = &*view.state;
-    if state.format < FORMAT_WITH_DRILLS {
-        return Err(conflict(
-            "some nodes run an older version of the program, which has no drills: upgrade and start all nodes first",
-        ));
-    }
+    check_format(state, FORMAT_WITH_DRILLS)?;
     if !(1..=BYTES_MAX).contains(&new.size) || !(2..=MIRROR_MAX).contains(&new.mirror) {
         let most = BYTES_MAX >> 30;
         return Err(bad_request(format!(
             "a drill's volume has up to {most} GiB, and 2 to {MIRROR_MAX} copies"
         )));
     }
-    let number = |name: &String| {
-        state
-            .volumes
-            .get(name)
-            .map(|volume| volume.id)
-            .ok_or_else(|| Refused::NoVolume(name.clone()))
-    };
+    let number = |name: &String| state.volume(name).map(|volume| volume.id);
     let others: BTreeSet<u32> = new.volumes.iter().map(number).collect::<Result<_, _>>()?;
     let least =
         |volume: &Volume| usize::from(others.contains(&volume.id)) * if new.accept_one_copy { 1 } else { 2 };
@@ -83,7 +75,7 @@ pub(super) async fn begin_drill(
     if !reasons.is_empty() {
         return Err(conflict(reasons.join("; ")));
     }
-    let (layout, _) = crate::layout::of_new(state, &new.layout, Some(new.mirror))?;
+    let (layout, _) = crate::volumes::layout::of_new(state, &new.layout, Some(new.mirror))?;
     let stripe_width = planner::default_width(state);
     let geometry =
         Geometry::new(STRIPE_UNIT, stripe_width).map_err(|error| bad_request(error.to_string()))?;
@@ -114,13 +106,13 @@ pub(super) async fn begin_drill(
 }
 
 /// Renews a drill, and changes what it does. The leader ends a drill that is not renewed for 30 s.
-#[utoipa::path(post, path = "/v1/drills/{name}/renew", params(("name" = String, Path)), request_body = Renewal, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/drills/{name}/renew", params(("name" = String, Path)), request_body = Renewal, responses((status = 204)))]
 pub(super) async fn renew_drill(
     State(api): State<Api>,
     Path(name): Path<String>,
     JsonBody(renewal): JsonBody<Renewal>,
 ) -> Done {
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let step = match renewal.step {
         None => None,
         Some(step) => Some(DrillStep {
@@ -134,7 +126,7 @@ pub(super) async fn renew_drill(
 }
 
 /// Ends a drill. Its faults end, and its volume and its VM are deleted.
-#[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn end_drill(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let why = "it was ended on request".into();
     propose(&api, DrillCommand::End { name, why }).await
@@ -142,25 +134,22 @@ pub(super) async fn end_drill(State(api): State<Api>, Path(name): Path<String>) 
 
 /// Proposes a command for a drill, unless nodes of an older version would find it in their log.
 async fn propose(api: &Api, command: DrillCommand) -> Done {
-    if api.0.cluster.view().state.format < FORMAT_WITH_DRILLS {
+    if api.cluster.view().state.format < FORMAT_WITH_DRILLS {
         return Err(conflict("there is no drill"));
     }
     api.propose_no_content(Command::Drill(command)).await
 }
 
 /// The state of a drill and of its volumes, as this node knows it.
-#[utoipa::path(get, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 200, body = DrillStatus), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn drill(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<Json<DrillStatus>, Failure> {
-    let view = api.0.cluster.view();
+#[utoipa::path(get, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 200, body = DrillStatus)))]
+pub(super) async fn drill(State(api): State<Api>, Path(name): Path<String>) -> Reply<DrillStatus> {
+    let view = api.cluster.view();
     let (api, state) = (&api, &*view.state);
     let drill = find(state, &name)?;
     let included = state.volumes.iter().filter(|(_, volume)| drill.includes(volume));
     let asked = included.map(async |(name, volume)| {
         let status = match volume.owner {
-            Some(owner) => volumes::status_at(api, state, owner, name).await.ok().flatten(),
+            Some(owner) => status_at(api, state, owner, name).await.ok().flatten(),
             None => None,
         };
         DrillVolume {
@@ -179,11 +168,11 @@ pub(super) async fn drill(
 }
 
 /// The disks of each chunk of a drill's own volume, and then those of each group if it is coded.
-#[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/drills/{name}/placement", params(("name" = String, Path)), responses((status = 200, body = Vec<Vec<String>>)))]
 pub(super) async fn drill_placement(
     State(api): State<Api>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<Vec<String>>>, Failure> {
+) -> Reply<Vec<Vec<String>>> {
     let (view, _) = api.view().await;
     find(&view.state, &name)?;
     let volume = view.state.drill_volume().ok_or(Refused::NoVolume(name))?;
@@ -201,12 +190,12 @@ pub(super) async fn drill_placement(
 }
 
 /// 16 MiB of zeros, by which a drill measures the link to this node.
-#[utoipa::path(get, path = "/v1/drills/{name}/probe", params(("name" = String, Path)), responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/drills/{name}/probe", params(("name" = String, Path)), responses((status = 200, content_type = "application/octet-stream")))]
 pub(super) async fn drill_probe(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<impl IntoResponse, Failure> {
-    find(&api.0.cluster.view().state, &name)?;
+    find(&api.cluster.view().state, &name)?;
     Ok((
         [(header::CONTENT_TYPE, "application/octet-stream")],
         vec![0u8; PROBE_BYTES],

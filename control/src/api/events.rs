@@ -14,14 +14,15 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use unibody_client::api::EventRecord;
-use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_USERS};
+use unibody_client::local_request::LocalRequest;
+use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS};
 
-use super::Api;
-use super::ask::{NODE_PROOF, PASSED_ON};
-use super::failure::{Failure, bad_request};
-use super::propose::check_upgraded;
 use super::roles::UPLOAD;
+use super::{Api, Reply};
 use crate::access::{Credential, Identity, digest, is_digest};
+use crate::cluster::handle::propose::check_format;
+use crate::failure::{Failure, bad_request};
+use crate::stream::{NODE_PROOF, PASSED_ON};
 
 /// Longest time that a request can wait for a new event, seconds.
 const WAIT_MAX: u64 = 60;
@@ -49,22 +50,6 @@ const RECORDED_KEYS: [&str; 16] = [
     "role",
     "class",
 ];
-/// Commands to nodes that change nothing.
-const READING_COMMANDS: [&str; 11] = [
-    "programs",
-    "restart-status",
-    "survey",
-    "pressure",
-    "quiet",
-    "status",
-    "disks",
-    "volume",
-    "vmms",
-    "lacks",
-    "check-interface",
-];
-/// Actions on VMs that change nothing.
-const READING_ACTS: [&str; 3] = ["status", "last-killed", "check-vmm"];
 
 /// The latest events, the oldest first. To follow them, repeat the request with `after` and `wait`.
 #[utoipa::path(get, path = "/v1/events",
@@ -72,8 +57,8 @@ const READING_ACTS: [&str; 3] = ["status", "last-killed", "check-vmm"];
         ("after" = Option<u64>, Query, description = "Only events with a greater number."),
         ("wait" = Option<u64>, Query, description = "Seconds to wait if there is no such event yet, at most 60."),
     ),
-    responses((status = 200, body = Vec<EventRecord>), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<EventRecord>>, Failure> {
+    responses((status = 200, body = Vec<EventRecord>)))]
+pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Reply<Vec<EventRecord>> {
     let (mut after, mut wait) = (0, 0);
     for pair in uri.query().unwrap_or_default().split_terminator('&') {
         match pair
@@ -89,12 +74,12 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Result<Json<Vec<
             }
         }
     }
-    check_upgraded(&api.upgraded_view().await.0.state)?;
-    let mut views = api.0.cluster.views();
+    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_NETWORKS)?;
+    let mut views = api.cluster.views();
     let has_new = views.wait_for(|view| view.state.last_event() > after);
     // Without a new event, the answer is empty.
     drop(tokio::time::timeout(Duration::from_secs(wait), has_new).await);
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let records = view
         .state
         .events
@@ -156,8 +141,8 @@ impl Drop for Pending {
             // A flood of requests displaces its sender's events, but not these lines.
             tracing::info!("{}: {}", self.user, text.escape_debug());
         }
-        self.api.0.cluster.record_request(&self.user, &self.from, text);
-        self.api.0.unrecorded.fetch_sub(1, Ordering::Relaxed);
+        self.api.cluster.record_request(&self.user, &self.from, text);
+        self.api.clients.unrecorded.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -173,23 +158,23 @@ fn is_forwarded(api: &Api, request: &Request) -> bool {
         .get(NODE_PROOF)
         .and_then(|proof| proof.to_str().ok());
     let may_be_older = || {
-        api.0.cluster.view().state.format < FORMAT_WITH_USERS
+        api.cluster.view().state.format < FORMAT_WITH_USERS
             && (request.method().is_safe() || request.uri().path().ends_with("/command"))
     };
     request.headers().contains_key(PASSED_ON)
-        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.0.relay.credentials.get().node_proof)))
+        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.credentials.get().node_proof)))
             || may_be_older())
 }
 
 /// Counts a request as unrecorded. A user waits until its event has room, so that no flood can hide one.
 async fn reserve(api: &Api, who: &Identity) -> bool {
     let has_room = |open: usize| {
-        (who.credential == Credential::ApiToken || open + api.0.cluster.queued_events() < UNRECORDED_MAX)
+        (who.credential == Credential::ApiToken || open + api.cluster.queued_events() < UNRECORDED_MAX)
             .then_some(open + 1)
     };
     let waiting = async {
         while api
-            .0
+            .clients
             .unrecorded
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, has_room)
             .is_err()
@@ -239,8 +224,8 @@ impl Refusals {
 /// Records a request to a route that the user's role does not have. It has changed nothing, so it does not wait for room.
 pub(super) fn record_refusal(api: &Api, who: &Identity, head: &Parts, route: &str) {
     if matters(who, &head.method, route, &head.headers)
-        && api.0.unrecorded.load(Ordering::Relaxed) + api.0.cluster.queued_events() < UNRECORDED_MAX
-        && let Some(left) = api.0.refusals.count(&who.user)
+        && api.clients.unrecorded.load(Ordering::Relaxed) + api.cluster.queued_events() < UNRECORDED_MAX
+        && let Some(left) = api.clients.refusals.count(&who.user)
     {
         let (what, from) = (wording(head.method.as_str(), head.uri.path()), sender(head));
         let what = shortened(&what);
@@ -255,7 +240,7 @@ pub(super) fn record_refusal(api: &Api, who: &Identity, head: &Parts, route: &st
             "{what}, asked from {from}: refused to the role {}{more}",
             who.role
         );
-        api.0.cluster.record_request(&who.user, &from, text);
+        api.cluster.record_request(&who.user, &from, text);
     }
 }
 
@@ -295,19 +280,18 @@ pub(super) async fn record_request(
         pending.text.clone_from(text);
     }
     if response.status().is_success() && matches!(who.credential, Credential::Session { .. }) {
-        api.0.sampler.hurry();
+        api.clients.sampler.hurry();
     }
     response
 }
 
 /// The recorded part of a body, as ` (key value, key value)`. `None` for a command that changes nothing.
 fn arguments(path: &str, body: &[u8]) -> Option<String> {
-    let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let only_reads = READING_COMMANDS.iter().any(|command| body["command"] == *command)
-        || body["command"] == "vm" && READING_ACTS.iter().any(|act| body["act"]["do"] == *act);
-    if path.starts_with("/v1/nodes/") && path.ends_with("/command") && only_reads {
+    let only_reads = || serde_json::from_slice(body).is_ok_and(|request: LocalRequest| request.only_reads());
+    if path == "/v1/nodes/{node}/command" && only_reads() {
         return None;
     }
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let argument = |key| match &body[key] {
         // No value can close the list, and pass for the outcome.
         Value::String(text) => Some(format!("{key} {}", text.replace(['(', ')'], "?"))),

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use unibody_client::text;
 
 use super::Api;
-use super::failure::Failure;
 use crate::access::{Credential, Identity};
+use crate::failure::Failure;
 
 /// The names in the path of a request.
 pub(super) struct Path<T>(pub(super) T);
@@ -22,7 +22,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Api> for Path<T> {
     async fn from_request_parts(head: &mut Parts, api: &Api) -> Result<Self, Failure> {
         match axum::extract::Path::from_request_parts(head, api).await {
             Ok(axum::extract::Path(names)) => Ok(Path(names)),
-            Err(rejection) => Err(Failure(rejection.status(), rejection.body_text())),
+            Err(rejection) => Err(Failure(rejection.status(), rejection.body_text().into())),
         }
     }
 }
@@ -37,7 +37,7 @@ impl<T: DeserializeOwned> FromRequestParts<Api> for Query<T> {
         let parsed = axum::extract::Query::try_from_uri(&head.uri);
         parsed
             .map(|query| Query(query.0))
-            .map_err(|rejection| Failure(rejection.status(), rejection.body_text()))
+            .map_err(|rejection| Failure(rejection.status(), rejection.body_text().into()))
     }
 }
 
@@ -69,7 +69,7 @@ impl<T: DeserializeOwned + Serialize> FromRequest<Api> for JsonBody<T> {
         let body = read_bytes(Request::from_parts(head.clone(), body), api).await?;
         match Json::from_request(Request::from_parts(head, Body::from(body.clone())), api).await {
             Ok(Json(value)) => check(&body, value).map(JsonBody),
-            Err(rejection) => Err(Failure(rejection.status(), rejection.body_text())),
+            Err(rejection) => Err(Failure(rejection.status(), rejection.body_text().into())),
         }
     }
 }
@@ -95,11 +95,11 @@ impl<T: DeserializeOwned + Serialize> FromRequest<Api> for OptionalBody<T> {
 
 async fn read_bytes(request: Request, api: &Api) -> Result<Bytes, Failure> {
     let body = Bytes::from_request(request, api).await;
-    body.map_err(|rejection| Failure(rejection.status(), rejection.body_text()))
+    body.map_err(|rejection| Failure(rejection.status(), rejection.body_text().into()))
 }
 
 fn unprocessable(why: &impl ToString) -> Failure {
-    Failure(StatusCode::UNPROCESSABLE_ENTITY, why.to_string())
+    Failure(StatusCode::UNPROCESSABLE_ENTITY, why.to_string().into())
 }
 
 /// Refuses a body that has an array in place of an object.

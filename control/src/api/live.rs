@@ -17,8 +17,10 @@ use unibody_client::live::{Live, Load};
 use unibody_client::tasks::TaskSummary;
 
 use super::extract::Query;
-use super::failure::{Failure, unavailable};
-use super::{Api, activity, history, status, tasks};
+use super::{Api, Reply, activity, tasks};
+use crate::cluster::handle::status;
+use crate::duties::history;
+use crate::failure::{busy, unavailable};
 use crate::history::{Counts, sum, traffic};
 
 /// The pause between two samples: at least, and for each volume and VM.
@@ -82,7 +84,7 @@ impl Sample {
 
     async fn take(api: &Api, before: Option<&Sample>) -> Sample {
         // A task that is shown as done has made its VM, so the tasks are those from before the status.
-        let view = api.0.cluster.view();
+        let view = api.cluster.view();
         let ((mut status, conditions), activity) =
             tokio::join!(status::with_conditions(api), activity::of_all(api));
         let (taken, number) = (
@@ -190,28 +192,25 @@ pub(super) struct After {
 /// The status, the conditions, the load and the tasks, for a client that asks about once a second.
 #[utoipa::path(get, path = "/v1/live", params(("after" = Option<String>, Query, description = "The `version` of the last answer.")),
     responses((status = 200, body = Live)))]
-pub(super) async fn live(
-    State(api): State<Api>,
-    Query(After { after }): Query<After>,
-) -> Result<Json<Live>, Failure> {
+pub(super) async fn live(State(api): State<Api>, Query(After { after }): Query<After>) -> Reply<Live> {
     let (turn, mut samples) = (
-        Arc::clone(&api.0.sampler.turn).try_lock_owned(),
-        api.0.sampler.last.subscribe(),
+        Arc::clone(&api.clients.sampler.turn).try_lock_owned(),
+        api.clients.sampler.last.subscribe(),
     );
     let last = samples
         .borrow_and_update()
         .clone()
         .filter(|last| last.taken.elapsed() < last.pause() + OUTDATED);
-    let is_hurried = api.0.sampler.is_hurried.load(Ordering::Relaxed);
+    let is_hurried = api.clients.sampler.is_hurried.load(Ordering::Relaxed);
     if last
         .as_ref()
         .is_none_or(|last| last.taken.elapsed() >= if is_hurried { PAUSE.0 } else { last.pause() })
     {
         let patience = if last.is_some() { PATIENCE } else { OUTDATED };
         if let Ok(turn) = turn {
-            api.0.sampler.is_hurried.store(false, Ordering::Relaxed);
+            api.clients.sampler.is_hurried.store(false, Ordering::Relaxed);
             tokio::spawn(async move {
-                api.0
+                api.clients
                     .sampler
                     .last
                     .send_replace(Some(Arc::new(Sample::take(&api, last.as_deref()).await)));
@@ -221,9 +220,6 @@ pub(super) async fn live(
         // The answer says how old it is.
         tokio::time::timeout(patience, samples.changed()).await.ok();
     }
-    let sample = samples
-        .borrow()
-        .clone()
-        .ok_or_else(|| unavailable("the node is busy: try again"))?;
+    let sample = samples.borrow().clone().ok_or_else(|| unavailable(busy()))?;
     Ok(Json(sample.after(after.and_then(|text| text.parse().ok()))))
 }

@@ -11,20 +11,21 @@ use unibody_client::status::NodeStatus;
 use unibody_client::usage::{VmUsage, traffic_counters};
 use unibody_state::Backups;
 
-use super::failure::{Failure, unavailable};
+use super::Api;
 use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
-use super::{Api, room, usage};
+use crate::clock::now;
+use crate::cluster::handle::{room, usage};
+use crate::failure::{Failure, busy, unavailable};
 use crate::raft;
-use crate::snapshots::now;
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
 pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure> {
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let status = api.own_status().await;
-    let status = status.ok_or_else(|| unavailable("the node is busy: try again"))?;
+    let status = status.ok_or_else(|| unavailable(busy()))?;
     let usable = room::space(&view.state).usable;
-    let cluster = api.0.cluster.status();
+    let cluster = api.cluster.status();
     // Formatting thousands of volumes would delay the other requests of this thread.
     let text = tokio::task::spawn_blocking(move || {
         text(&status, &usage::vms(&api, &status.vms), &cluster, usable) + &backups(&view.state.backups, now())

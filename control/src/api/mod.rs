@@ -7,17 +7,7 @@
 //! * `document`: the OpenAPI document; the JSON of requests and answers is in `unibody_client`
 //! * `server`: serves connections; `connections`, `shares`: limit them; `admit`, `roles`: who may ask what; `routes`: which
 //!   handler answers; `extract`: reads path and body
-//! * `propose`: reads and changes the control state; `ask`: sends requests to nodes; `failure`, `names`: turn refusals
-//!   and node numbers into messages for users
-//! * handlers: `status` and `watch` (the state and its changes), `volumes` (with `room`, the space for them), `disks`,
-//!   `vms` (which VMs are to run), `vm_process` (changes to running VMs), `usage`, `nodes`, `metrics` (with
-//!   `metric_names`), `networks`, `settings`, `rotation`, `events`, `drills`, `snapshots` (with `site`),
-//!   `backups`, `replicas`
-//! * `placement`: what nodes lack for VMs; `pressure`: how much copying slows their guests down
-//! * `relay`: streams to VMs, with `console` and `publish` (published ports)
-//! * `moves`: moves of running VMs; `balancer`: measures the load, and moves VMs by it
-//! * for the web console: `page`, `sessions`, `users`, `certificates`, `websocket`, `live` (with `activity`), `history`,
-//!   `alerts`, `devices`, `tasks`
+//! * all other modules are handlers. They work through `crate::cluster::handle`, `crate::duties` and `crate::relay`.
 //!
 //! A request carries a credential (`authorization: Bearer TOKEN`), except for the page and the login. Without one only its
 //! head is read. The size of heads and bodies, the number of connections and the time for a request are limited. The port
@@ -26,36 +16,27 @@
 mod activity;
 mod admit;
 mod alerts;
-mod ask;
 mod backups;
 mod balancer;
 mod certificates;
 mod connections;
-mod console;
 mod devices;
 mod disks;
 mod document;
 mod drills;
 mod events;
 mod extract;
-mod failure;
 mod history;
 mod live;
 mod metric_names;
 mod metrics;
 mod moves;
-mod names;
 mod networks;
 mod nodes;
 mod page;
-mod placement;
-mod pressure;
-mod propose;
-mod publish;
 mod relay;
 mod replicas;
 mod roles;
-mod room;
 mod rotation;
 mod routes;
 mod salvage;
@@ -63,76 +44,113 @@ mod server;
 mod sessions;
 mod settings;
 mod shares;
-mod site;
 mod snapshots;
 mod status;
 mod tasks;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod usage;
 mod users;
 mod vm_process;
 mod vms;
 mod volumes;
 mod watch;
-mod websocket;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use axum::http::StatusCode;
-pub use document::document;
-use failure::Failure;
-pub use page::PageFiles;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tls;
 use unibody_client::vm_host::VmHost;
-use unibody_state::{Attempt, NodeId};
+use unibody_state::Attempt;
 
 use crate::access::Keys;
-use crate::cluster::{Member, MemberHandle, Reports};
-use crate::history::{Loads, Recorder};
-use crate::raft::Cluster;
-pub use crate::stream::Stream;
-use crate::trust::{ClusterSecret, Derived};
+use crate::cluster::Member;
+use crate::cluster::handle::{ClusterHandle, site};
+use crate::duties::Duties;
+use crate::failure::Failure;
+use crate::relay::Relay;
+use crate::trust::ClusterSecret;
+use crate::volumes::{Failed, Site};
 
-/// How often the leader asks the nodes about their disks.
-const DISK_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+pub use page::PageFiles;
+pub use routes::document;
 
-/// Shared by all handlers.
-struct Inner {
-    agent: MemberHandle,
-    cluster: Arc<Cluster>,
-    host: Arc<dyn VmHost>,
-
-    me: NodeId,
-    relay: Arc<relay::Relay>,
-    pressure: Arc<unibody_dataplane::pace::Pressure>,
-    /// The cores of the reactors.
-    cores: Vec<usize>,
-    /// The balancer's last measurements.
-    minutes: tokio::sync::watch::Sender<Vec<unibody_state::planner::load::Minute>>,
-    /// The address at which others reach this node.
-    address: String,
+/// What a handler gets. It is also a handle of the cluster.
+#[derive(Clone)]
+struct Api {
+    handle: ClusterHandle,
+    duties: Arc<Duties>,
+    relay: Arc<Relay>,
+    roles: &'static roles::Roles,
     page: PageFiles,
-    keys: Derived<Arc<Keys>>,
+    clients: Arc<Clients>,
+}
+
+/// What a node remembers of its clients and their requests.
+#[derive(Default)]
+struct Clients {
     logins: sessions::Logins,
     refusals: events::Refusals,
     shares: shares::Shares,
     /// The requests that are in progress, and become events.
     unrecorded: AtomicUsize,
     sampler: live::Sampler,
-    history: Mutex<Recorder>,
-    /// The last loads of this node and its VMs.
-    loads: tokio::sync::watch::Sender<Loads>,
-    running: tokio::sync::watch::Sender<activity::Running>,
 }
 
-/// The API of one node, and the attempt at a task for which it acts.
-#[derive(Clone)]
-struct Api(Arc<Inner>, Option<Attempt>);
+impl std::ops::Deref for Api {
+    type Target = ClusterHandle;
 
+    fn deref(&self) -> &ClusterHandle {
+        &self.handle
+    }
+}
+
+impl Api {
+    fn new(handle: ClusterHandle, page: PageFiles) -> Self {
+        let relay = Relay::new(
+            handle.me,
+            handle.cluster.views(),
+            Arc::clone(&handle.host),
+            handle.cluster.keyring().derive(ClusterSecret::credentials),
+            handle.notices.clone(),
+        );
+        Api {
+            handle,
+            duties: Arc::default(),
+            relay,
+            roles: &routes::ROLES,
+            page,
+            clients: Arc::default(),
+        }
+    }
+
+    /// See [`ClusterHandle::within`].
+    fn within(&self, attempt: Attempt) -> Api {
+        Api {
+            handle: self.handle.within(attempt),
+            ..self.clone()
+        }
+    }
+
+    /// Answers with the result of work in `crate::volumes`.
+    async fn perform<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Site) -> Result<T, Failed> + Send + 'static,
+    ) -> Reply<T> {
+        site::blocking(self, work).await.map(axum::Json)
+    }
+
+    /// Proposes a command, and answers the request with the status 204 and no content.
+    async fn propose_no_content(&self, command: unibody_state::Command) -> Done {
+        self.propose(command).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+}
+
+/// The result of a request that is answered with JSON.
+type Reply<T> = Result<axum::Json<T>, Failure>;
 /// The result of a request whose answer has no content.
 type Done = Result<StatusCode, Failure>;
 
@@ -209,12 +227,12 @@ pub fn fuzz_login(bytes: &[u8]) {
             .collect();
         assert_eq!(KEYS.identify(&state, admit::bearer(&headers), 0), None);
     }
-    roles::need(&text, &text);
+    routes::ROLES.need(&text, &text);
     crate::access::passwords::step_of(&Secret(text.to_string()), &text, bytes.len() as u64);
     fuzz_body(bytes);
 }
 
-/// Serves the API of a node for as long as the node runs.
+/// Serves the API of a node, and runs its background loops, for as long as the node runs.
 ///
 /// # Panics
 /// If the API of this agent is served already.
@@ -227,34 +245,10 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
         cluster.views(),
     );
 
-    let api = Api(
-        Arc::new(Inner {
-            agent: agent.handle(),
-            pressure: agent.pressure(),
-            cores: agent.config().cores.clone(),
-            minutes: Default::default(),
-            relay: relay::Relay::new(
-                me,
-                cluster.views(),
-                Arc::clone(&host),
-                keyring.derive(ClusterSecret::credentials),
-            ),
-            address: agent.config().address.clone(),
-            page,
-            keys: keyring.derive(|secret| Keys::new(&secret.api_token(), secret.signing_key()).into()),
-            logins: Default::default(),
-            refusals: Default::default(),
-            shares: Default::default(),
-            unrecorded: Default::default(),
-            sampler: Default::default(),
-            history: Recorder::new(agent.dir().join("history")).into(),
-            loads: Default::default(),
-            running: Default::default(),
-            me,
-            cluster,
-            host,
-        }),
-        None,
+    let (address, cores) = (agent.config().address.clone(), agent.config().cores.clone());
+    let api = Api::new(
+        ClusterHandle::new(agent.handle(), cluster, host, address, cores),
+        page,
     );
     let hosts = server::hosts(agent.config());
     let tls = keyring.derive(move |secret| {
@@ -265,49 +259,8 @@ pub fn serve(agent: &mut Member, host: Arc<dyn VmHost>, page: PageFiles) {
         )
         .into()
     });
-    let runtime = agent.runtime();
-    runtime.spawn(collect_disk_reports(api.clone(), agent.reports()));
-    runtime.spawn(placement::survey_for_leader(api.clone(), agent.reports()));
-    runtime.spawn(server::run(users, routes::router(api.clone()), tls));
-    runtime.spawn(sessions::report_failures(api.clone()));
-    runtime.spawn(alerts::run(api.clone()));
-    runtime.spawn(certificates::keep(api.clone()));
-    // A witness leads only for as long as a failover takes.
-    if agent.config().witness {
-        return;
-    }
-    runtime.spawn(balancer::run(api.clone(), agent.reports()));
-    runtime.spawn(pressure::run(api.clone()));
-    runtime.spawn(pressure::find_quiet_guests(api.clone()));
-    runtime.spawn(site::do_chores(api.clone()));
-    runtime.spawn(backups::run_schedules(api.clone()));
-    runtime.spawn(tasks::supervisor::run(api.clone()));
-    runtime.spawn(history::record(api.clone()));
-    runtime.spawn(replicas::keep(api.clone(), agent.keeper()));
-    runtime.spawn(console::keep(api.clone()));
-    let address = publish::address(&agent.config().listen);
-    runtime.spawn(publish::run(Arc::clone(&api.0.relay), address));
-}
-
-/// While this node leads, asks all nodes about their disks at regular intervals. The leader uses these reports to
-/// decide which replicas move.
-async fn collect_disk_reports(api: Api, reports: Arc<Reports>) {
-    let mut interval = tokio::time::interval(DISK_REPORT_INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        interval.tick().await;
-        if api.0.cluster.is_leader() {
-            let view = api.0.cluster.view();
-            let reported = api.disk_reports(&view.state).await;
-            reports.record(&view.state, &reported);
-            let edits = networks::mtu_corrections(&view.state, &reported);
-            for edit in edits
-                .into_iter()
-                .chain(networks::encryption(&view.state, &reported))
-            {
-                // If this fails, the next round tries again.
-                api.propose(edit).await.ok();
-            }
-        }
-    }
+    api.duties.start(agent, &api, &api.relay);
+    agent
+        .runtime()
+        .spawn(server::run(users, routes::router(api), tls));
 }

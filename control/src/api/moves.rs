@@ -7,21 +7,22 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use hyper_util::rt::TokioIo;
+use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{MoveStatus, NewMove};
 use unibody_client::status::NodeStatus;
 use unibody_state::{
-    Command, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS, State as Control,
+    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS,
+    State as Control,
 };
 
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, conflict};
-use super::names::{find_optional, name_of};
-use super::propose::check_has_moves;
-use super::relay::{check_upgrade, upgraded};
-use super::vm_process::find;
-use super::{Api, Done, placement, status};
+use super::{Api, Done, Reply};
+use crate::cluster::handle::propose::check_format;
+use crate::cluster::handle::{placement, status};
 use crate::cluster::leader::fit::{Question, VmPlacer};
+use crate::failure::{Failure, conflict, find_optional, name_of};
+use crate::relay::{check_upgrade, upgraded};
 
 /// The target of a move: the wanted node, or the best one.
 async fn target(api: &Api, state: &Control, name: &str, wanted: Option<NodeId>) -> Result<NodeId, Failure> {
@@ -31,11 +32,10 @@ async fn target(api: &Api, state: &Control, name: &str, wanted: Option<NodeId>) 
         if vm.node != wanted
             && let Err(reasons) = api.fits_on_chosen(state, name, node).await
         {
-            return Err(conflict(format!(
-                "VM {name} can not move to node {}: {}",
-                name_of(state, node),
-                reasons.join("; ")
-            )));
+            return Err(conflict(reasons.reworded(format!(
+                "VM {name} can not move to node {}: {reasons}",
+                name_of(state, node)
+            ))));
         }
         return Ok(node);
     }
@@ -53,22 +53,28 @@ async fn target(api: &Api, state: &Control, name: &str, wanted: Option<NodeId>) 
             let reasons: String = nodes
                 .map(|(node, reasons)| format!(". Node {node}: {}", reasons.join("; ")))
                 .collect();
-            conflict(format!("VM {name} fits on no other node{reasons}"))
+            let is_late = state.servers().any(|(node, _)| {
+                vm.node != Some(*node) && survey.answers.get(node).is_some_and(|answer| answer.is_empty())
+            });
+            conflict(Problem {
+                error: format!("VM {name} fits on no other node{reasons}"),
+                code: is_late.then_some(ErrorCode::NodeLate),
+            })
         })
 }
 
 /// Begins to move a running VM to another node. Its guest goes on there after a short pause, or where it is if the move
 /// fails.
-#[utoipa::path(post, path = "/v1/vms/{name}/move", params(("name" = String, Path)), request_body = NewMove, responses((status = 200, body = MoveStatus), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/move", params(("name" = String, Path)), request_body = NewMove, responses((status = 200, body = MoveStatus)))]
 pub(super) async fn move_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
     JsonBody(new): JsonBody<NewMove>,
-) -> Result<Json<MoveStatus>, Failure> {
+) -> Reply<MoveStatus> {
     let (view, _) = api.upgraded_view().await;
     let state = &*view.state;
-    let vm = find(state, &name)?;
-    check_has_moves(state)?;
+    let vm = state.vm(&name)?;
+    check_format(state, FORMAT_WITH_MIGRATION)?;
     if vm.node.is_none() {
         return Err(conflict(format!(
             "VM {name} does not run: `unibody vm start {name} --on NODE` starts it on a node"
@@ -84,7 +90,7 @@ pub(super) async fn move_vm(
     let order = MoveOrder {
         bandwidth: new.bandwidth,
         pause_max_ms: new.pause_max_ms.unwrap_or(PAUSE_MAX_MS),
-        ..MoveOrder::new(to, MoveCause::Operator, crate::snapshots::now())
+        ..MoveOrder::new(to, MoveCause::Operator, crate::clock::now())
     };
     let begin = MigrationCommand::Begin {
         name: name.clone(),
@@ -96,26 +102,27 @@ pub(super) async fn move_vm(
 }
 
 /// The present or last move of a VM.
-#[utoipa::path(get, path = "/v1/vms/{name}/move", params(("name" = String, Path)), responses((status = 200, body = MoveStatus), (status = "4XX", body = unibody_client::api::Problem)))]
-pub(super) async fn last_move(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<Json<MoveStatus>, Failure> {
+#[utoipa::path(get, path = "/v1/vms/{name}/move", params(("name" = String, Path)), responses((status = 200, body = MoveStatus)))]
+pub(super) async fn last_move(State(api): State<Api>, Path(name): Path<String>) -> Reply<MoveStatus> {
     let (view, _) = api.view().await;
-    let last = find(&view.state, &name)?.last_move.as_ref();
-    let last =
-        last.ok_or_else(|| Failure(StatusCode::NOT_FOUND, format!("VM {name} has never been moved")))?;
+    let last = view.state.vm(&name)?.last_move.as_ref();
+    let last = last.ok_or_else(|| {
+        Failure(
+            StatusCode::NOT_FOUND,
+            format!("VM {name} has never been moved").into(),
+        )
+    })?;
     let source = api.ask(&view.state, last.from, LocalRequest::Disks).await.ok();
     let source: Option<NodeStatus> = source.and_then(|value| serde_json::from_value(value).ok());
     Ok(Json(status::of_move(&view.state, &name, last, source.as_ref())))
 }
 
 /// Ends the move of a VM, which stays on its node.
-#[utoipa::path(delete, path = "/v1/vms/{name}/move", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/vms/{name}/move", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn cancel_move(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let (view, _) = api.view().await;
     let over = || conflict(format!("VM {name} is not moving: see `unibody vm status {name}`"));
-    let number = find(&view.state, &name)?.moving().ok_or_else(over)?.number;
+    let number = view.state.vm(&name)?.moving().ok_or_else(over)?.number;
     let keep = MigrationCommand::Keep {
         name: name.clone(),
         number,
@@ -128,7 +135,7 @@ pub(super) async fn cancel_move(State(api): State<Api>, Path(name): Path<String>
 }
 
 /// The stream by which the source of a move sends the VM to its target. Nodes ask this.
-#[utoipa::path(get, path = "/v1/vms/{name}/arrival", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection carries the VM."), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}/arrival", params(("name" = String, Path)), responses((status = 101, description = "From here on the connection carries the VM.")))]
 pub(super) async fn arrival(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -137,15 +144,17 @@ pub(super) async fn arrival(
     check_upgrade(&request)?;
     let upgrade = hyper::upgrade::on(request);
     let (view, _) = api.view().await;
-    let open = find(&view.state, &name)?
+    let open = view
+        .state
+        .vm(&name)?
         .moving()
-        .filter(|open| open.order.to == api.0.me);
+        .filter(|open| open.order.to == api.me);
     let number = open
         .ok_or_else(|| conflict(format!("the target knows of no move of VM {name}: try again")))?
         .number;
     tokio::spawn(async move {
         if let Ok(stream) = upgrade.await {
-            api.0.agent.arrive(name, number, Box::new(TokioIo::new(stream)));
+            api.agent.arrive(name, number, Box::new(TokioIo::new(stream)));
         }
     });
     Ok(upgraded())

@@ -6,14 +6,16 @@ use axum::Json;
 use axum::extract::State;
 use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 use unibody_client::local_request::LocalRequest;
-use unibody_state::{Command, NAT_MTU, Network, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT};
+use unibody_state::{
+    Command, FORMAT_WITH_NETWORKS, NAT_MTU, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT,
+};
 
-use super::ask::Reported;
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, bad_request, conflict};
-use super::names::{find_node, name_of};
-use super::propose::check_upgraded;
 use super::{Api, Done};
+use crate::cluster::handle::ask::Reported;
+use crate::cluster::handle::networks::{reduced_mtu, summaries};
+use crate::cluster::handle::propose::check_format;
+use crate::failure::{Failure, bad_request, conflict, find_node, name_of};
 use crate::random::random;
 
 /// All networks, with their VMs and the nodes that cannot provide them.
@@ -23,57 +25,9 @@ pub(super) async fn list_networks(State(api): State<Api>) -> Json<Vec<NetworkSum
     Json(summaries(&view.state, &api.disk_reports(&view.state).await))
 }
 
-pub(super) fn summaries(state: &Control, reported: &Reported) -> Vec<NetworkSummary> {
-    let summary = |(name, network): (&String, &Network)| {
-        let vms = state.vms.iter().filter(|(_, vm)| vm.uses(name));
-        let lacks = reported.iter().filter_map(|(node, status)| {
-            Some((name_of(state, *node), status.network_lacks.get(name)?.clone()))
-        });
-        let common = NetworkSummary {
-            name: name.clone(),
-            id: network.id,
-            strict: network.strict,
-            vms: vms.map(|(name, _)| name.clone()).collect(),
-            lacks: lacks.collect(),
-            ..NetworkSummary::default()
-        };
-        match network.kind.clone() {
-            NetworkKind::Nat { subnet, port, mtu } => NetworkSummary {
-                kind: "nat".into(),
-                subnet: Some(subnet.to_string()),
-                gateway: Some(subnet.gateway().to_string()),
-                port: Some(port),
-                mtu: Some(mtu),
-                ..common
-            },
-            NetworkKind::Bridge {
-                interface,
-                exceptions,
-                vlan,
-            } => NetworkSummary {
-                kind: "bridge".into(),
-                interface: Some(interface),
-                exceptions: exceptions
-                    .into_iter()
-                    .map(|(node, interface)| (name_of(state, node), interface))
-                    .collect(),
-                vlan,
-                ..common
-            },
-        }
-    };
-    state.networks.iter().map(summary).collect()
-}
-
 fn parse_subnet(text: Option<String>) -> Result<Option<Subnet>, Failure> {
     text.map(|text| text.parse::<Subnet>().map_err(bad_request))
         .transpose()
-}
-
-/// The largest MTU that the tunnels of all nodes can carry, if that is less than the default.
-fn reduced_mtu(reported: &Reported) -> Option<u16> {
-    let least = reported.values().filter_map(|status| status.mtu).min()?;
-    u16::try_from(least).ok().filter(|mtu| *mtu < NAT_MTU)
 }
 
 fn by_node(
@@ -113,11 +67,11 @@ fn kind_of(state: &Control, reported: &Reported, new: NewNetwork) -> Result<Netw
 }
 
 /// Creates a network. Each node that answers first checks that its interface can be bridged.
-#[utoipa::path(post, path = "/v1/networks", request_body = NewNetwork, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/networks", request_body = NewNetwork, responses((status = 204)))]
 pub(super) async fn create_network(State(api): State<Api>, JsonBody(new): JsonBody<NewNetwork>) -> Done {
     let (view, _) = api.upgraded_view().await;
     let (state, name) = (&view.state, new.name.clone());
-    check_upgraded(state)?;
+    check_format(state, FORMAT_WITH_NETWORKS)?;
     let reported = api.disk_reports(state).await;
     let create = Command::CreateNetwork {
         name: name.clone(),
@@ -144,14 +98,15 @@ async fn propose_checked(
             let checked = api
                 .ask(state, node, LocalRequest::CheckInterface { interface, vlan })
                 .await;
-            checked.map_err(|why| conflict(format!("on node {}: {why}", name_of(state, node))))?;
+            checked
+                .map_err(|why| conflict(why.reworded(format!("on node {}: {why}", name_of(state, node)))))?;
         }
     }
     api.propose_no_content(change).await
 }
 
 /// Changes the subnet or the MTU of a NAT network in which no VM runs, or whether it is strict, or interfaces of a bridged network.
-#[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204)))]
 pub(super) async fn edit_network(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -169,7 +124,7 @@ pub(super) async fn edit_network(
                 "`strict` is changed by itself: leave the other settings out",
             ));
         }
-        super::propose::check_format(
+        check_format(
             &api.upgraded_view().await.0.state,
             unibody_state::FORMAT_WITH_KEYS,
         )?;
@@ -186,7 +141,7 @@ pub(super) async fn edit_network(
         ));
     }
     let (view, _) = api.upgraded_view().await;
-    check_upgraded(&view.state)?;
+    check_format(&view.state, FORMAT_WITH_NETWORKS)?;
     let interfaces = by_node(&view.state, exceptions)?;
     let mut reported = api.disk_reports(&view.state).await;
     reported.retain(|node, _| interfaces.contains_key(node));
@@ -198,33 +153,7 @@ pub(super) async fn edit_network(
 }
 
 /// Deletes a network that no VM uses.
-#[utoipa::path(delete, path = "/v1/networks/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/networks/{name}", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn delete_network(State(api): State<Api>, Path(name): Path<String>) -> Done {
     api.propose_no_content(Command::DeleteNetwork { name }).await
-}
-
-/// The command that encrypts the tunnels, once all servers can.
-pub(super) fn encryption(state: &Control, reported: &Reported) -> Option<Command> {
-    let can = |node| {
-        state.keys.nodes.contains_key(node) && reported.get(node).is_some_and(|status| status.has_wireguard)
-    };
-    (!state.keys.encrypts_tunnels && state.servers().all(|(node, _)| can(node)))
-        .then_some(Command::Keys(unibody_state::KeyCommand::EncryptTunnels))
-}
-
-/// The commands that lower the MTU of NAT networks to what all nodes can carry, as far as the state allows that now.
-pub(super) fn mtu_corrections(state: &Control, reported: &Reported) -> Vec<Command> {
-    let Some(least) = reduced_mtu(reported) else {
-        return Vec::new();
-    };
-    let networks = state.networks.iter();
-    networks
-        .filter(|(_, network)| matches!(network.kind, NetworkKind::Nat { mtu, .. } if mtu > least))
-        .map(|(name, _)| Command::EditNetwork {
-            name: name.clone(),
-            subnet: None,
-            mtu: Some(least),
-        })
-        .filter(|edit| state.clone().apply(edit).is_ok())
-        .collect()
 }

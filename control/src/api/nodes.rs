@@ -13,24 +13,26 @@ use unibody_client::socket::Answer;
 use unibody_client::status::NodeStatus;
 use unibody_client::vm_host::VmAct;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
-use unibody_state::{BATCH_MAX, Command, MigrationCommand, NodeId, Role, State as Control};
+use unibody_state::{
+    BATCH_MAX, Command, FORMAT_WITH_MIGRATION, MigrationCommand, NodeId, Role, State as Control,
+};
 
 use super::admit::require;
-use super::ask::{ACTION_TIMEOUT, PASSED_ON};
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, conflict, unavailable};
-use super::names::{find_node, name_of};
-use super::propose::check_has_moves;
-use super::{Api, Done, disks};
+use super::{Api, Done, Reply, disks};
 use crate::access::Identity;
+use crate::cluster::handle::ask::ACTION_TIMEOUT;
+use crate::cluster::handle::propose::check_format;
 use crate::disks::file_path;
+use crate::failure::{Failure, busy, conflict, find_node, name_of, unavailable, unconfirmed};
+use crate::stream::PASSED_ON;
 
 /// Pause between two checks of whether a new disk is in service.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Proposes a command that starts or ends the vacating of a node. A start first says what becomes of VMs that cannot move.
 async fn vacate(api: &Api, node: NodeId, on: bool, live_only: bool, command: Command) -> Done {
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     if on
         && view
             .state
@@ -38,7 +40,7 @@ async fn vacate(api: &Api, node: NodeId, on: bool, live_only: bool, command: Com
             .get(&node)
             .is_some_and(|node| node.live_only != live_only)
     {
-        check_has_moves(&view.state)?;
+        check_format(&view.state, FORMAT_WITH_MIGRATION)?;
         api.propose(Command::Migration(MigrationCommand::LiveOnly {
             node,
             on: live_only,
@@ -49,7 +51,7 @@ async fn vacate(api: &Api, node: NodeId, on: bool, live_only: bool, command: Com
 }
 
 /// Starts or ends the draining of a node. While a node is being drained, its data and its VMs move to other nodes.
-#[utoipa::path(post, path = "/v1/nodes/{node}/drain", params(("node" = String, Path)), request_body = Drain, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/drain", params(("node" = String, Path)), request_body = Drain, responses((status = 204)))]
 pub(super) async fn drain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -61,7 +63,7 @@ pub(super) async fn drain_node(
 }
 
 /// Starts or ends the maintenance of a node. Its VMs move to other nodes, and its data stays.
-#[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204)))]
 pub(super) async fn maintain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -72,7 +74,7 @@ pub(super) async fn maintain_node(
 }
 
 /// Sets the memory that VMs may reserve on a node. VMs that run there keep theirs.
-#[utoipa::path(post, path = "/v1/nodes/{node}/memory", params(("node" = String, Path)), request_body = NodeMemory, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/memory", params(("node" = String, Path)), request_body = NodeMemory, responses((status = 204)))]
 pub(super) async fn set_memory(
     State(api): State<Api>,
     Path(node): Path<String>,
@@ -84,16 +86,16 @@ pub(super) async fn set_memory(
 
 /// Lets other nodes start the VMs of a silent node, also those that the cluster does not move by itself. The caller has
 /// made sure that they no longer run. The answer names the VMs.
-#[utoipa::path(post, path = "/v1/nodes/{node}/fail-over", params(("node" = String, Path)), request_body = FailOver, responses((status = 200, body = FailOver), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/fail-over", params(("node" = String, Path)), request_body = FailOver, responses((status = 200, body = FailOver)))]
 pub(super) async fn fail_over(
     State(api): State<Api>,
     Path(node): Path<String>,
     JsonBody(FailOver { mut vms }): JsonBody<FailOver>,
-) -> Result<Json<FailOver>, Failure> {
+) -> Reply<FailOver> {
     let (view, _) = api.view().await;
     let state = &*view.state;
     let id = find_node(state, &node)?;
-    if id == api.0.me || api.ask(state, id, LocalRequest::Status).await.is_ok() {
+    if id == api.me || api.ask(state, id, LocalRequest::Status).await.is_ok() {
         return Err(conflict(format!(
             "node {node} answers: `unibody node maintenance {node}` moves its VMs"
         )));
@@ -120,7 +122,7 @@ pub(super) async fn fail_over(
 }
 
 /// Removes a node that has no data and no VMs, together with its disks. It can join again only as a new node.
-#[utoipa::path(delete, path = "/v1/nodes/{node}", params(("node" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/nodes/{node}", params(("node" = String, Path)), responses((status = 204)))]
 pub(super) async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Done {
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;
@@ -169,14 +171,14 @@ fn in_use(state: &Control, node: NodeId) -> Option<String> {
 
 /// Sends a request to the named node, which alone can fulfil it. Any node accepts the request and forwards it. All but `vmms`
 /// and a VM's `last-killed` are for admins.
-#[utoipa::path(post, path = "/v1/nodes/{node}/command", params(("node" = String, Path)), request_body = LocalRequest, responses((status = 200, body = serde_json::Value), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/nodes/{node}/command", params(("node" = String, Path)), request_body = LocalRequest, responses((status = 200, body = serde_json::Value)))]
 pub(super) async fn command(
     State(api): State<Api>,
     Path(node): Path<String>,
     headers: HeaderMap,
     Extension(who): Extension<Identity>,
     JsonBody(request): JsonBody<LocalRequest>,
-) -> Result<Json<Answer>, Failure> {
+) -> Reply<Answer> {
     if !matches!(
         request,
         LocalRequest::Vmms
@@ -188,26 +190,24 @@ pub(super) async fn command(
         require(&who, Role::Admin)?;
     }
     // This has to work without a leader too, so it uses the last state that this node knows.
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let node = find_node(&view.state, &node)?;
-    if node != api.0.me {
+    if node != api.me {
         if headers.contains_key(PASSED_ON) {
             let why = format!(
                 "its address leads to node {}: check `address` in its node.json",
-                name_of(&view.state, api.0.me)
+                name_of(&view.state, api.me)
             );
-            return Err(Failure(StatusCode::MISDIRECTED_REQUEST, why));
+            return Err(Failure(StatusCode::MISDIRECTED_REQUEST, why.into()));
         }
     } else if let LocalRequest::Status = request {
         let status = api.own_status().await;
-        let status = status.ok_or_else(|| conflict("the node is busy: try again"))?;
+        let status = status.ok_or_else(|| conflict(busy()))?;
         return Ok(Json(Answer::Status(Box::new(status))));
     } else if let LocalRequest::Lacks { .. } = request {
         // The answer has to be about the newest definitions.
         if !api.view().await.1 {
-            return Err(unavailable(
-                "no majority of the nodes answers: try again when one does",
-            ));
+            return Err(unavailable(unconfirmed()));
         }
     } else if let LocalRequest::DiskFail { disk, force: false } = &request {
         disks::check_copies(&api, &view.state, disk).await?;

@@ -14,10 +14,10 @@ use axum::response::{IntoResponse, Redirect, Response};
 use super::Api;
 use super::admit::is_exposed;
 use super::extract::Path;
-use super::failure::forbidden;
-use super::roles::{self, Need};
+use super::roles::Need;
 use super::server::Plain;
 use crate::address::Address;
+use crate::failure::forbidden;
 
 /// The name and the content of each file of the page.
 pub type PageFiles = &'static [(&'static str, &'static [u8])];
@@ -26,7 +26,7 @@ const NO_PAGE: &str = "This program was built without its web console. Install n
 
 /// The origins of all nodes, as a page that was loaded like this request reaches them.
 fn origins(api: &Api, head: &Parts) -> Vec<String> {
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let origin = |text: &String| {
         let address: Address = text.parse().ok()?;
         Some(match head.extensions.get::<Plain>() {
@@ -54,7 +54,7 @@ pub(super) async fn index(State(api): State<Api>, head: Parts) -> Response {
             None => StatusCode::BAD_REQUEST.into_response(),
         };
     }
-    let Some((_, page)) = api.0.page.iter().find(|(name, _)| *name == "index.html") else {
+    let Some((_, page)) = api.page.iter().find(|(name, _)| *name == "index.html") else {
         return (StatusCode::NOT_FOUND, NO_PAGE).into_response();
     };
     // A policy cannot name an address of IPv6, so any host is allowed at its port.
@@ -84,7 +84,7 @@ pub(super) async fn index(State(api): State<Api>, head: Parts) -> Response {
 
 /// Another file of the page.
 pub(super) async fn file(State(api): State<Api>, Path(name): Path<String>, head: Parts) -> Response {
-    let Some((_, bytes)) = api.0.page.iter().find(|(known, _)| *known == name) else {
+    let Some((_, bytes)) = api.page.iter().find(|(known, _)| *known == name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let kind = match name.rsplit('.').next() {
@@ -119,7 +119,7 @@ pub(super) async fn add_headers(State(api): State<Api>, request: Request, next: 
         .filter(|_| head.method == Method::OPTIONS);
     let method = asked.map_or(head.method.as_str(), |asked| asked.to_str().unwrap_or_default());
     let may_ask = head.headers.get(header::ORIGIN).is_some_and(|origin| {
-        roles::need(method, head.uri.path()) != Some(Need::Nothing)
+        api.roles.need(method, head.uri.path()) != Some(Need::Nothing)
             || origins(&api, &head).iter().any(|node| node == origin)
     });
     let mut answer = match asked.cloned() {

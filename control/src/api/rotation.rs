@@ -6,12 +6,13 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use unibody_client::access::{Rotated, Rotation};
+use unibody_client::api::{ErrorCode, Problem};
 use unibody_state::{Command, FORMAT_WITH_KEYS, KeyCommand, State as Control};
 
-use super::Api;
 use super::extract::JsonBody;
-use super::failure::{Failure, conflict, unavailable};
-use super::propose::check_format;
+use super::{Api, Reply};
+use crate::cluster::handle::propose::check_format;
+use crate::failure::{conflict, find_node, unavailable};
 use crate::state_store::View;
 
 /// How long a rotation waits for nodes that are joining or leaving.
@@ -27,29 +28,29 @@ fn reaches_only_nodes(view: &View) -> bool {
 /// Replaces the cluster's secret. The API token, join tokens, named tokens, sessions, invitations and both authorities end with it. No
 /// answer has the new API token: `unibody node token --api` prints it on a node.
 #[utoipa::path(post, path = "/v1/rotate", request_body = Rotation,
-    responses((status = 200, body = Rotated), (status = "4XX", body = unibody_client::api::Problem)))]
+    responses((status = 200, body = Rotated)))]
 pub(super) async fn rotate(
     State(api): State<Api>,
     JsonBody(Rotation { force, lock_out }): JsonBody<Rotation>,
-) -> Result<Json<Rotated>, Failure> {
+) -> Reply<Rotated> {
     check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_KEYS)?;
-    let (cluster, mut views) = (Arc::clone(&api.0.cluster), api.0.cluster.views());
+    let (cluster, mut views) = (Arc::clone(&api.cluster), api.cluster.views());
     let settled = views
         .wait_for(|view| reaches_only_nodes(view) && view.state.keys.nodes.len() == view.state.nodes.len());
     tokio::time::timeout(SETTLING, settled).await.map(drop).ok();
     let (view, is_confirmed) = api.view().await;
     let state = &view.state;
-    if !state.nodes.contains_key(&api.0.me) {
+    if !state.nodes.contains_key(&api.me) {
         return Err(conflict("this node was removed: ask another one"));
     }
     if !is_confirmed || !reaches_only_nodes(&view) {
-        return Err(unavailable(
+        return Err(unavailable(ErrorCode::NoMajority.because(
             "no majority has confirmed which nodes are left: try again when `unibody status` shows a leader",
-        ));
+        )));
     }
     let reported = api.disk_reports(state).await;
     if let Some(name) = &lock_out {
-        let node = super::names::find_node(state, name)?;
+        let node = find_node(state, name)?;
         if reported.contains_key(&node) {
             return Err(conflict(format!(
                 "{name} still answers: drain it, or disconnect it"
@@ -58,20 +59,20 @@ pub(super) async fn rotate(
         // A node that is only slow to answer may be part of the majority.
         let voters = cluster.status().voters;
         if 2 * voters.iter().filter(|voter| reported.contains_key(voter)).count() <= voters.len() {
-            return Err(unavailable(format!(
+            return Err(unavailable(ErrorCode::NoMajority.because(format!(
                 "the nodes that answer have no majority without {name}: start the others"
-            )));
+            ))));
         }
         api.propose(Command::Keys(KeyCommand::Revoke(node))).await?;
     }
     // The key ends even if the rotation has to wait: until then the lost machine would receive the log.
-    let refuse = |why: String| {
+    let refuse = |why: Problem| {
         let done = lock_out
             .as_ref()
             .map_or_else(String::new, |name| format!("the key of {name} has ended, but "));
-        Err(conflict(format!(
+        Err(conflict(why.reworded(format!(
             "{done}{why}, or run `unibody cluster rotate --force`"
-        )))
+        ))))
     };
     let keys = Arc::clone(&cluster.view().state.keys);
     let away = names(
@@ -82,14 +83,14 @@ pub(super) async fn rotate(
             .map(|(_, node)| &node.name),
     );
     if !away.is_empty() && !force {
-        return refuse(format!(
+        return refuse(ErrorCode::NodeLate.because(format!(
             "there is no answer from {away}, which would trust the old secret until it has caught up: start it, remove it"
-        ));
+        )));
     }
     let open = state.tasks.values().filter(|task| !task.state.has_ended());
     let open = names(open.map(|task| &task.order.title));
     if !open.is_empty() && !force {
-        return refuse(format!("these tasks would fail: {open}. Wait for them"));
+        return refuse(format!("these tasks would fail: {open}. Wait for them").into());
     }
     let encrypted = reported
         .values()
@@ -103,7 +104,7 @@ pub(super) async fn rotate(
         .await
         .ok();
     Ok(Json(Rotated {
-        rotation: api.0.cluster.keyring().secret().rotation,
+        rotation: api.cluster.keyring().secret().rotation,
         left_to_do: left_to_do(state, &keys, away, encrypted),
     }))
 }

@@ -1,189 +1,157 @@
-//! The handler of each route. A new one also needs a line in `roles` and in `document`.
+//! The table of routes: each handler once, with who may use it. Its attribute `utoipa::path` has the method and the path.
+//! The router, the admission and the OpenAPI document all follow from this.
+
+use std::sync::LazyLock;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
+use axum::http::{Method, header};
 use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get, post, put};
+use axum::response::IntoResponse;
+use axum::routing::{MethodFilter, MethodRouter, on};
+use unibody_client::api;
+use unibody_state::Role::{Admin, Operator, Viewer};
+use utoipa::OpenApi;
 
-use super::tasks::data;
+use super::document::{complete, operations};
+use super::roles::{Need, Roles};
+use super::tasks::{self, data};
 use super::{
-    Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, document, drills, events,
-    history, live, metrics, moves, networks, nodes, page, relay, replicas, rotation, salvage, sessions,
-    settings, snapshots, status, tasks, usage, users, vm_process, vms, volumes, watch,
+    Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, history,
+    live, metrics, moves, networks, nodes, page, relay, replicas, rotation, salvage, sessions, settings,
+    snapshots, status, usage, users, vm_process, vms, volumes, watch,
 };
 
+/// The name of a handler, who may use it, and how it is routed.
+type Handler = (&'static str, Need, fn(MethodFilter) -> MethodRouter<Api>);
+
+macro_rules! routes {
+    ($($need:expr => [$($($name:ident)::+,)+],)+) => {
+        #[derive(OpenApi)]
+        #[openapi(
+            info(title = "Unibody", description = "Volumes, disks, VMs and nodes of a cluster. A request carries the API token, a named token or a session. `x-role` is the least role that it needs."),
+            paths($($($($name)::+,)+)+),
+            components(schemas(api::Problem, api::Changes, unibody_client::snapshots::Kind)),
+            security(("token" = []))
+        )]
+        struct Document;
+
+        const HANDLERS: &[Handler] = &[$($((
+            *[$(stringify!($name)),+].last().unwrap(),
+            $need,
+            |method| on(method, $($name)::+),
+        ),)+)+];
+    };
+}
+
+routes! {
+    Need::Nothing => [
+        sessions::accept_invitation, sessions::log_in,
+    ],
+    Need::Role(Viewer) => [
+        alerts::alert_settings, alerts::conditions, backups::backup_settings, balancer::advice,
+        certificates::list_certificates, data::list_backups, devices::devices, drills::drill, events::events,
+        history::history, live::live, metrics::metrics, moves::last_move, networks::list_networks, openapi,
+        replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
+        settings::default_code, settings::settings, snapshots::list_snapshots, status::status,
+        tasks::list_tasks, tasks::task, usage::usage, users::operator_rights, vm_process::vm, watch::watch,
+    ],
+    Need::Fresh(Viewer) => [
+        sessions::change_password, sessions::remove_totp, sessions::set_totp,
+    ],
+    Need::Role(Operator) => [
+        data::read_volume, data::upload, moves::cancel_move, moves::move_vm, nodes::command, relay::console,
+        relay::port, relay::vnc, replicas::set_layout, replicas::set_limit, replicas::set_mirror,
+        replicas::verify_volume, snapshots::clone_volume, snapshots::delete_snapshot,
+        snapshots::delete_with_snapshots, snapshots::find_changes, snapshots::make_image,
+        snapshots::restore_snapshot, snapshots::set_schedule, snapshots::take_snapshot, tasks::cancel_task,
+        tasks::submit_task, vm_process::add_volume, vm_process::kill_vm, vm_process::pause_vm,
+        vm_process::reboot_vm, vm_process::remove_volume, vm_process::resume_vm, vm_process::swap_vm,
+        vms::define_vm, vms::delete_vm, vms::start_vm, vms::stop_vm, volumes::create_volume,
+        volumes::delete_volume, volumes::resize_volume,
+    ],
+    Need::RoleOrTask(Admin) => [
+        backups::repository_secrets, volumes::attach_volume,
+    ],
+    Need::Role(Admin) => [
+        activity::activity, alerts::acknowledge, alerts::remove_receiver, alerts::set_alert_delay,
+        alerts::set_receiver, alerts::test_receiver, backups::connect_repository,
+        backups::disconnect_repository, backups::schedule_backups, balancer::set_balancing,
+        disks::accept_older_disk, disks::give_up_disk, disks::remove_disk, disks::set_disk_class,
+        drills::begin_drill, drills::drill_placement, drills::drill_probe, drills::end_drill,
+        drills::renew_drill, moves::arrival, networks::create_network, networks::delete_network,
+        networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, nodes::remove_node,
+        nodes::set_memory, salvage::salvage_volume, settings::set_default_code, settings::set_settings,
+        users::list_tokens, users::list_users, users::set_operator_rights,
+    ],
+    Need::Fresh(Admin) => [
+        certificates::remove_certificate, certificates::renew_authority, certificates::set_certificate,
+        rotation::rotate, users::add_token, users::add_user, users::remove_token, users::remove_user,
+        users::reset_user, users::set_role,
+    ],
+}
+
+/// The web console. It is not part of the document.
+const PAGE: [(&str, Handler); 2] = [
+    ("/", ("index", Need::Nothing, |method| on(method, page::index))),
+    (
+        "/web/{name}",
+        ("file", Need::Nothing, |method| on(method, page::file)),
+    ),
+];
+
+/// Each handler with its method and path.
+pub(super) static ROUTES: LazyLock<Vec<(Method, String, Handler)>> = LazyLock::new(|| {
+    let mut routes = Vec::from(PAGE.map(|(path, handler)| (Method::GET, path.into(), handler)));
+    for (method, path, operation) in operations(&mut Document::openapi()) {
+        let mut named = HANDLERS
+            .iter()
+            .filter(|(name, ..)| operation.operation_id.as_deref() == Some(name));
+        let (Some(handler), None) = (named.next(), named.next()) else {
+            panic!("the handler of {method} {path} needs a name of its own")
+        };
+        routes.push((method, path.into(), *handler));
+    }
+    routes
+});
+
+pub(super) static ROLES: LazyLock<Roles> = LazyLock::new(|| {
+    let mut roles = Roles::default();
+    for (method, path, (_, need, _)) in &*ROUTES {
+        roles.add(method.as_str(), path, *need);
+    }
+    roles
+});
+
 pub(super) fn router(api: Api) -> Router {
-    Router::new()
-        .route("/v1/status", get(status::status))
-        .route("/v1/watch", get(watch::watch))
-        .route("/v1/volumes", post(volumes::create_volume))
-        .route("/v1/volumes/{name}", delete(volumes::delete_volume))
-        .route("/v1/volumes/{name}/resize", post(volumes::resize_volume))
-        .route("/v1/volumes/{name}/mirror", post(replicas::set_mirror))
-        .route("/v1/volumes/{name}/limit", post(replicas::set_limit))
-        .route(
-            "/v1/volumes/{name}/salvage",
-            get(salvage::salvage_plan).post(salvage::salvage_volume),
-        )
-        .route("/v1/rotate", post(rotation::rotate))
-        .route("/v1/volumes/{name}/layout", post(replicas::set_layout))
-        .route(
-            "/v1/volumes/{name}/verify",
-            get(replicas::verification).post(replicas::verify_volume),
-        )
-        .route("/v1/volumes/{name}/attach", post(volumes::attach_volume))
-        .route(
-            "/v1/vms/{name}",
-            get(vm_process::vm).put(vms::define_vm).delete(vms::delete_vm),
-        )
-        .route("/v1/vms/{name}/start", post(vms::start_vm))
-        .route("/v1/vms/{name}/stop", post(vms::stop_vm))
-        .route("/v1/vms/{name}/kill", post(vm_process::kill_vm))
-        .route("/v1/vms/{name}/pause", post(vm_process::pause_vm))
-        .route("/v1/vms/{name}/resume", post(vm_process::resume_vm))
-        .route("/v1/vms/{name}/reboot", post(vm_process::reboot_vm))
-        .route("/v1/vms/{name}/swap", post(vm_process::swap_vm))
-        .route(
-            "/v1/vms/{name}/move",
-            get(moves::last_move)
-                .post(moves::move_vm)
-                .delete(moves::cancel_move),
-        )
-        .route("/v1/vms/{name}/arrival", get(moves::arrival))
-        .route("/v1/balance", get(balancer::advice).put(balancer::set_balancing))
-        .route("/v1/vms/{name}/console", get(relay::console))
-        .route("/v1/vms/{name}/vnc", get(relay::vnc))
-        .route("/v1/vms/{name}/port/{port}", get(relay::port))
-        .route("/v1/vms/{name}/volumes", post(vm_process::add_volume))
-        .route("/v1/vms/{name}/volumes/remove", post(vm_process::remove_volume))
-        .route("/v1/nodes/{node}", delete(nodes::remove_node))
-        .route("/v1/nodes/{node}/drain", post(nodes::drain_node))
-        .route("/v1/nodes/{node}/maintenance", post(nodes::maintain_node))
-        .route("/v1/nodes/{node}/memory", post(nodes::set_memory))
-        .route("/v1/nodes/{node}/fail-over", post(nodes::fail_over))
-        .route("/v1/nodes/{node}/command", post(nodes::command))
-        .route("/v1/disks/{disk}", delete(disks::remove_disk))
-        .route("/v1/disks/{disk}/give-up", post(disks::give_up_disk))
-        .route("/v1/disks/{disk}/accept-older", post(disks::accept_older_disk))
-        .route("/v1/disks/{disk}/class", post(disks::set_disk_class))
-        .route(
-            "/v1/networks",
-            get(networks::list_networks).post(networks::create_network),
-        )
-        .route("/v1/networks/{name}", delete(networks::delete_network))
-        .route("/v1/networks/{name}/edit", post(networks::edit_network))
-        .route(
-            "/v1/settings",
-            get(settings::settings).put(settings::set_settings),
-        )
-        .route(
-            "/v1/drills/{name}",
-            get(drills::drill)
-                .put(drills::begin_drill)
-                .delete(drills::end_drill),
-        )
-        .route("/v1/drills/{name}/renew", post(drills::renew_drill))
-        .route("/v1/drills/{name}/placement", get(drills::drill_placement))
-        .route("/v1/drills/{name}/probe", get(drills::drill_probe))
-        .route("/v1/volumes/{name}/clone", post(snapshots::clone_volume))
-        .route(
-            "/v1/volumes/{name}/changes/{since}/{snapshot}",
-            get(snapshots::find_changes),
-        )
-        .route("/v1/volumes/{name}/image", post(snapshots::make_image))
-        .route(
-            "/v1/volumes/{name}/with-snapshots",
-            delete(snapshots::delete_with_snapshots),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}",
-            get(snapshots::list_snapshots).post(snapshots::take_snapshot),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}/{snapshot}",
-            delete(snapshots::delete_snapshot),
-        )
-        .route(
-            "/v1/snapshots/{kind}/{name}/{snapshot}/restore",
-            post(snapshots::restore_snapshot),
-        )
-        .route("/v1/schedules/{kind}/{name}", put(snapshots::set_schedule))
-        .route(
-            "/v1/settings/code",
-            get(settings::default_code).put(settings::set_default_code),
-        )
-        .route("/v1/backups", get(backups::backup_settings))
-        .route("/v1/backups/repositories", put(backups::connect_repository))
-        .route(
-            "/v1/backups/repositories/{name}",
-            get(backups::repository_secrets).delete(backups::disconnect_repository),
-        )
-        .route("/v1/backups/schedules", put(backups::schedule_backups))
-        .route("/v1/events", get(events::events))
-        .route("/v1/openapi.json", get(document::openapi))
-        .route("/v1/usage", get(usage::usage))
-        .route("/metrics", get(metrics::metrics))
-        .route("/", get(page::index))
-        .route("/web/{name}", get(page::file))
-        .route(
-            "/v1/session",
-            get(sessions::who_am_i)
-                .post(sessions::log_in)
-                .delete(sessions::log_out),
-        )
-        .route("/v1/session/invitation", post(sessions::accept_invitation))
-        .route("/v1/session/password", put(sessions::change_password))
-        .route(
-            "/v1/session/totp",
-            put(sessions::set_totp).delete(sessions::remove_totp),
-        )
-        .route("/v1/users", get(users::list_users).post(users::add_user))
-        .route(
-            "/v1/users/{name}",
-            put(users::set_role).delete(users::remove_user),
-        )
-        .route("/v1/users/{name}/reset", post(users::reset_user))
-        .route("/v1/tokens", get(users::list_tokens).post(users::add_token))
-        .route("/v1/tokens/{name}", delete(users::remove_token))
-        .route(
-            "/v1/settings/operators",
-            get(users::operator_rights).put(users::set_operator_rights),
-        )
-        .route(
-            "/v1/certificate",
-            get(certificates::list_certificates)
-                .put(certificates::set_certificate)
-                .delete(certificates::remove_certificate),
-        )
-        .route("/v1/certificate/renew", post(certificates::renew_authority))
-        .route("/v1/conditions", get(alerts::conditions))
-        .route(
-            "/v1/alerts",
-            get(alerts::alert_settings).put(alerts::set_alert_delay),
-        )
-        .route("/v1/alerts/acknowledged", put(alerts::acknowledge))
-        .route(
-            "/v1/alerts/receivers/{name}",
-            put(alerts::set_receiver).delete(alerts::remove_receiver),
-        )
-        .route("/v1/alerts/receivers/{name}/test", post(alerts::test_receiver))
-        .route("/v1/live", get(live::live))
-        .route("/v1/live/node", get(activity::activity))
-        .route("/v1/history", get(history::history))
-        .route("/v1/nodes/{node}/devices", get(devices::devices))
-        .route("/v1/tasks", get(tasks::list_tasks))
-        .route(
-            "/v1/tasks/{name}",
-            get(tasks::task)
-                .put(tasks::submit_task)
-                .delete(tasks::cancel_task),
-        )
-        .route("/v1/tasks/{name}/data", put(data::upload))
-        .route("/v1/volumes/{name}/data", get(data::read_volume))
-        .route("/v1/backups/list", get(data::list_backups))
+    let router = ROUTES
+        .iter()
+        .fold(Router::new(), |router, (method, path, (.., route))| {
+            router.route(
+                path,
+                route(method.clone().try_into().expect("the methods are standard")),
+            )
+        });
+    router
         .route_layer(from_fn_with_state(api.clone(), events::record_request))
         .layer(DefaultBodyLimit::max(admit::BODY_MAX))
         .layer(from_fn_with_state(api.clone(), admit::admit))
         .layer(from_fn_with_state(api.clone(), page::add_headers))
         .with_state(api)
+}
+
+/// This document.
+#[utoipa::path(get, path = "/v1/openapi.json", responses((status = 200, body = Object)))]
+async fn openapi() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], document())
+}
+
+/// The OpenAPI document of this version, as JSON.
+pub fn document() -> String {
+    let mut document = Document::openapi();
+    complete(&mut document, &ROLES);
+    document
+        .to_pretty_json()
+        .expect("a document has string keys only")
+        + "\n"
 }

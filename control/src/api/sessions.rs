@@ -12,22 +12,22 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use tokio::sync::Semaphore;
 use unibody_client::access::{Acceptance, Login, NewPassword, NewTotp, Session, UserSummary};
-use unibody_state::{AccessCommand, Command, NAME_BYTES_MAX, Proof, Secret, User, UserChange};
+use unibody_state::{
+    AccessCommand, Command, FORMAT_WITH_USERS, NAME_BYTES_MAX, Proof, Secret, User, UserChange,
+};
 
 use super::extract::JsonBody;
-use super::failure::{Failure, bad_request, conflict, unavailable};
-use super::propose::check_has_users;
-use super::{Api, Done};
+use super::{Api, Done, Reply};
 use crate::access::throttle::Throttle;
 use crate::access::{Credential, Identity, SESSION_SECONDS, is_digest, passwords};
-use crate::snapshots::now;
+use crate::clock::now;
+use crate::cluster::handle::propose::check_format;
+use crate::failure::{Failure, bad_request, conflict, unavailable};
 
 /// The hashes of passwords that the process computes at a time.
 static HASHING: Semaphore = Semaphore::const_new(2);
 /// How long a login waits for the other nodes to learn that its one-time code is used.
 const CODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Failed logins are recorded as one event in this time.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a node remembers of logins.
 #[derive(Default)]
@@ -38,8 +38,6 @@ struct Remembered {
     throttle: Throttle,
     /// The step of each user's last one-time code, for the time without a majority.
     steps: BTreeMap<String, u64>,
-    /// The failures that are not recorded yet, and the address of the last.
-    failures: Option<(u64, IpAddr)>,
 }
 
 impl Logins {
@@ -55,31 +53,17 @@ impl Logins {
         allowed.map_err(|wait| {
             Failure(
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("too many logins have failed: try again in {wait} s"),
+                format!("too many logins have failed: try again in {wait} s").into(),
             )
         })
     }
-
-    fn refuse(&self, from: IpAddr, why: &str) -> Failure {
-        let failures = &mut self.lock().failures;
-        *failures = Some((failures.map_or(1, |(count, _)| count + 1), from));
-        Failure(StatusCode::UNAUTHORIZED, why.into())
-    }
 }
 
-/// Records failed logins, for as long as the node runs.
-pub(super) async fn report_failures(api: Api) {
-    loop {
-        tokio::time::sleep(REPORT_INTERVAL).await;
-        if let Some((count, from)) = api.0.logins.lock().failures.take() {
-            // No user can have this name, so these events displace those of nobody.
-            api.0.cluster.record_request(
-                "(unknown)",
-                &from.to_string(),
-                format!("failed logins in one minute: {count}, the last from {from}"),
-            );
-        }
-    }
+fn refuse(api: &Api, from: IpAddr, why: &str) -> Failure {
+    api.duties
+        .failed_logins
+        .send_modify(|failures| *failures = Some((failures.map_or(1, |(count, _)| count + 1), from)));
+    Failure(StatusCode::UNAUTHORIZED, why.into())
 }
 
 async fn hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
@@ -94,20 +78,20 @@ pub(super) fn change(name: &str, change: UserChange) -> Command {
 }
 
 fn user(api: &Api, name: &str) -> Option<User> {
-    api.0.cluster.view().state.access.users.get(name).cloned()
+    api.cluster.view().state.access.users.get(name).cloned()
 }
 
 fn session(api: &Api, name: &str, user: &User) -> Json<Session> {
     let until = now() + SESSION_SECONDS;
     Json(Session {
-        token: Secret(api.0.keys.get().session(name, user, until)),
+        token: Secret(api.keys.get().session(name, user, until)),
         until,
     })
 }
 
 fn admit(api: &Api, name: &str, from: IpAddr, what: &str) {
-    api.0.logins.lock().throttle.succeed(name, from, now());
-    api.0.cluster.record_request(
+    api.clients.logins.lock().throttle.succeed(name, from, now());
+    api.cluster.record_request(
         name,
         &from.to_string(),
         format!("{what}, asked from {from}: done"),
@@ -117,7 +101,7 @@ fn admit(api: &Api, name: &str, from: IpAddr, what: &str) {
 /// Whether a one-time code was not used before.
 async fn use_code(api: &Api, name: &str, step: u64) -> bool {
     let before = {
-        let mut remembered = api.0.logins.lock();
+        let mut remembered = api.clients.logins.lock();
         let last = remembered.steps.entry(name.into()).or_default();
         std::mem::replace(last, step.max(*last))
     };
@@ -131,9 +115,9 @@ pub(super) async fn log_in(
     State(api): State<Api>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     JsonBody(Login { name, password, code }): JsonBody<Login>,
-) -> Result<Json<Session>, Failure> {
-    check_has_users(&api.0.cluster.view().state)?;
-    let (logins, from) = (&api.0.logins, peer.ip());
+) -> Reply<Session> {
+    check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
+    let (logins, from) = (&api.clients.logins, peer.ip());
     logins.begin(&name, from)?;
     let user = user(&api, &name);
     let stored = match &user {
@@ -146,7 +130,7 @@ pub(super) async fn log_in(
     let is_right = hashing(move || passwords::verify(&password.0, stored.as_ref())).await?;
     let user = user
         .filter(|_| is_right)
-        .ok_or_else(|| logins.refuse(from, "the name or the password is wrong"))?;
+        .ok_or_else(|| refuse(&api, from, "the name or the password is wrong"))?;
     if let Some(key) = &user.totp {
         let Some(code) = code else {
             logins.lock().throttle.take_back(&name, from);
@@ -158,7 +142,8 @@ pub(super) async fn log_in(
         match passwords::step_of(key, &code, now()) {
             Some(step) if step > user.totp_step && use_code(&api, &name, step).await => {}
             _ => {
-                return Err(logins.refuse(
+                return Err(refuse(
+                    &api,
                     from,
                     "the code is wrong or was used before: wait for the next one",
                 ));
@@ -170,12 +155,7 @@ pub(super) async fn log_in(
 }
 
 /// Sets a password, which ends all sessions of the user. Returns a new one.
-async fn set_password(
-    api: &Api,
-    name: &str,
-    before: &User,
-    password: Secret,
-) -> Result<Json<Session>, Failure> {
+async fn set_password(api: &Api, name: &str, before: &User, password: Secret) -> Reply<Session> {
     let hash = hashing(move || passwords::hash(&password.0))
         .await?
         .map_err(bad_request)?;
@@ -195,13 +175,14 @@ pub(super) async fn accept_invitation(
     State(api): State<Api>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     JsonBody(Acceptance { invitation, password }): JsonBody<Acceptance>,
-) -> Result<Json<Session>, Failure> {
-    check_has_users(&api.0.cluster.view().state)?;
+) -> Reply<Session> {
+    check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
     let (name, _) = invitation.0.rsplit_once('.').unwrap_or_default();
     // The code cannot be guessed, so a user who has mistyped an old password need not wait.
     let is_invited = |user: &User| matches!(&user.proof, Proof::Invitation { hash, until } if now() < *until && is_digest(&invitation.0, hash));
     let refuse = || {
-        api.0.logins.refuse(
+        refuse(
+            &api,
             peer.ip(),
             "this link was used or has expired: `unibody user reset NAME` makes another",
         )
@@ -263,7 +244,7 @@ pub(super) async fn change_password(
     State(api): State<Api>,
     Extension(who): Extension<Identity>,
     JsonBody(new): JsonBody<NewPassword>,
-) -> Result<Json<Session>, Failure> {
+) -> Reply<Session> {
     set_password(&api, &who.user, &own(&api, &who)?, new.password).await
 }
 

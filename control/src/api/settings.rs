@@ -17,7 +17,7 @@ pub(super) async fn settings(State(api): State<Api>) -> Json<Settings> {
 }
 
 /// Changes the settings of the cluster. A shorter VM timeout applies to a node once that node has set it.
-#[utoipa::path(put, path = "/v1/settings", request_body = Settings, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(put, path = "/v1/settings", request_body = Settings, responses((status = 204)))]
 pub(super) async fn set_settings(State(api): State<Api>, JsonBody(new): JsonBody<Settings>) -> Done {
     let seconds = new.vm_timeout;
     api.propose_no_content(Command::SetVmTimeout { seconds }).await
@@ -33,9 +33,9 @@ pub(super) async fn default_code(State(api): State<Api>) -> Json<DefaultCode> {
 
 /// Sets the code of new volumes. Existing ones keep theirs.
 #[utoipa::path(put, path = "/v1/settings/code", request_body = DefaultCode,
-    responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+    responses((status = 204)))]
 pub(super) async fn set_default_code(State(api): State<Api>, JsonBody(new): JsonBody<DefaultCode>) -> Done {
     let (view, _) = api.upgraded_view().await;
-    api.propose_no_content(crate::layout::set_default(&view.state, new.code)?)
+    api.propose_no_content(crate::volumes::layout::set_default(&view.state, new.code)?)
         .await
 }

@@ -1,6 +1,5 @@
-//! Snapshots, schedules, clones and images. `crate::snapshots` does the work.
+//! Snapshots, schedules, clones and images. `crate::volumes::snapshots` does the work.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
@@ -10,12 +9,10 @@ use unibody_client::snapshots::{
 use unibody_state::Schedule;
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
-use super::failure::Failure;
-use super::site::blocking;
-use super::{Api, Done};
-use crate::snapshots::perform;
+use super::{Api, Done, Reply};
+use crate::volumes::snapshots::perform;
 
-async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Json<Value>, Failure> {
+async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Reply<Value> {
     if kind != Kind::Vm
         && matches!(
             action,
@@ -25,7 +22,7 @@ async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Result<Js
         api.check_maker(&api.view().await.0.state, &name, false)?;
     }
     let request = SnapshotRequest { kind, name, action };
-    blocking(api, move |site| perform(site, &request)).await.map(Json)
+    api.perform(move |site| perform(site, &request)).await
 }
 
 async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {
@@ -34,16 +31,16 @@ async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {
 }
 
 /// The snapshots of a VM or a volume, and the space that they take.
-#[utoipa::path(get, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), responses((status = 200, body = SnapshotList), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), responses((status = 200, body = SnapshotList)))]
 pub(super) async fn list_snapshots(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
-) -> Result<Json<Value>, Failure> {
+) -> Reply<Value> {
     answer(api, kind, name, Action::List).await
 }
 
 /// Takes a snapshot of a volume, or of all volumes of a VM at one instant.
-#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = NewSnapshot, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = NewSnapshot, responses((status = 204)))]
 pub(super) async fn take_snapshot(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
@@ -53,7 +50,7 @@ pub(super) async fn take_snapshot(
 }
 
 /// Deletes a snapshot. Its space is freed in the background, unless clones need it.
-#[utoipa::path(delete, path = "/v1/snapshots/{kind}/{name}/{snapshot}", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/snapshots/{kind}/{name}/{snapshot}", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), responses((status = 204)))]
 pub(super) async fn delete_snapshot(
     State(api): State<Api>,
     Path((kind, name, snapshot)): Path<(Kind, String, String)>,
@@ -62,18 +59,18 @@ pub(super) async fn delete_snapshot(
 }
 
 /// Goes back to a snapshot, and returns the volumes that have it. They must not be in use.
-#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}/{snapshot}/restore", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), request_body = Option<Restore>, responses((status = 200, body = Vec<String>), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/snapshots/{kind}/{name}/{snapshot}/restore", params(("kind" = Kind, Path), ("name" = String, Path), ("snapshot" = String, Path)), request_body = Option<Restore>, responses((status = 200, body = Vec<String>)))]
 pub(super) async fn restore_snapshot(
     State(api): State<Api>,
     Path((kind, name, snapshot)): Path<(Kind, String, String)>,
     OptionalBody(how): OptionalBody<Restore>,
-) -> Result<Json<Value>, Failure> {
+) -> Reply<Value> {
     let how = how.unwrap_or_default();
     answer(api, kind, name, Action::Restore(snapshot, how)).await
 }
 
 /// Sets how many hourly, daily and weekly snapshots are kept.
-#[utoipa::path(put, path = "/v1/schedules/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = Schedule, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(put, path = "/v1/schedules/{kind}/{name}", params(("kind" = Kind, Path), ("name" = String, Path)), request_body = Schedule, responses((status = 204)))]
 pub(super) async fn set_schedule(
     State(api): State<Api>,
     Path((kind, name)): Path<(Kind, String)>,
@@ -83,7 +80,7 @@ pub(super) async fn set_schedule(
 }
 
 /// Makes clones of a volume, of one of its snapshots, or of an image.
-#[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/clone", params(("name" = String, Path)), request_body = NewClones, responses((status = 204)))]
 pub(super) async fn clone_volume(
     Making(api): Making,
     Path(name): Path<String>,
@@ -93,23 +90,23 @@ pub(super) async fn clone_volume(
 }
 
 /// Makes a volume an image: it never changes again, and other snapshots of it are deleted.
-#[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/image", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn make_image(Making(api): Making, Path(name): Path<String>) -> Done {
     done(api, Kind::Volume, name, Action::MakeImage).await
 }
 
 /// Deletes a volume or an image with its snapshots. What clones need of it stays until they are deleted.
-#[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn delete_with_snapshots(State(api): State<Api>, Path(name): Path<String>) -> Done {
     done(api, Kind::Volume, name, Action::DeleteVolume).await
 }
 
 /// Where a snapshot of a volume differs from an earlier one. With `-` for that one: where it has data.
-#[utoipa::path(get, path = "/v1/volumes/{name}/changes/{since}/{snapshot}", params(("name" = String, Path), ("since" = String, Path), ("snapshot" = String, Path)), responses((status = 200, body = unibody_client::snapshots::Changes), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/volumes/{name}/changes/{since}/{snapshot}", params(("name" = String, Path), ("since" = String, Path), ("snapshot" = String, Path)), responses((status = 200, body = unibody_client::snapshots::Changes)))]
 pub(super) async fn find_changes(
     State(api): State<Api>,
     Path((name, since, snapshot)): Path<(String, String, String)>,
-) -> Result<Json<Value>, Failure> {
+) -> Reply<Value> {
     let since = Some(since).filter(|since| since != "-");
     answer(api, Kind::Volume, name, Action::Changes(snapshot, since)).await
 }

@@ -13,7 +13,7 @@ mod node;
 mod relay;
 mod restored;
 mod tasks;
-pub(super) mod tls;
+pub(crate) mod tls;
 mod vms;
 
 use std::io::{Read, Write};
@@ -22,12 +22,15 @@ use std::time::{Duration, Instant};
 
 use node::Node;
 use serde_json::{Value, json};
+use unibody_client::api::ErrorCode;
 use unibody_dataplane::store::Position;
 use unibody_state::fixtures::{add_disk, add_node, disk_up};
-use unibody_state::{Command, Refused, ReplicaState, State as Control};
+use unibody_state::{Command, NodeId, Refused, ReplicaState, State as Control};
 
-use super::failure::{explain, explain_timeout};
 use super::*;
+use crate::Stream;
+use crate::cluster::handle::{networks, status, volumes};
+use crate::failure::{EFFECTS, Effects, busy, explain, explain_timeout};
 use crate::raft::ProposeError;
 
 /// An address of a node that does not answer.
@@ -210,7 +213,7 @@ fn a_new_disk_is_kept_only_if_it_can_be_used() {
 #[test]
 fn refusals_are_explained_with_readable_sizes_and_commands() {
     let state = Control::default();
-    let message = |refused| explain(&state, refused).1;
+    let message = |refused| explain(&state, refused).1.error;
     let (node, free, wanted) = (NodeId(7), 36 << 20, 64 << 20);
     let memory = message(Refused::Memory { node, free, wanted });
     assert!(memory.contains("36 MiB") && memory.contains("64 MiB"), "{memory}");
@@ -221,7 +224,8 @@ fn refusals_are_explained_with_readable_sizes_and_commands() {
 
 #[test]
 fn a_change_that_may_still_be_committed_is_not_reported_as_undone() {
-    let message = |may_be_committed, error| explain_timeout(&Control::default(), may_be_committed, error);
+    let message =
+        |may_be_committed, error| explain_timeout(&Control::default(), may_be_committed, error).error;
     let unknown = || ProposeError::Unknown("leadership changed".into());
     let no_leader = || ProposeError::Unavailable("there is no leader".into());
     assert!(message(true, unknown()).contains("may still happen"));
@@ -230,6 +234,8 @@ fn a_change_that_may_still_be_committed_is_not_reported_as_undone() {
         "an earlier attempt may still be committed"
     );
     assert!(message(false, no_leader()).contains("nothing was changed"));
+    let codes = [true, false].map(|may| explain_timeout(&Control::default(), may, no_leader()).code);
+    assert_eq!(codes, [ErrorCode::Undecided, ErrorCode::NoMajority].map(Some));
 }
 
 /// Starts a node with three disks. Two of them have a volume `one` with one copy, and a volume `two` with two.
@@ -358,41 +364,33 @@ fn a_request_is_not_forwarded_in_a_circle_if_an_address_is_wrong() {
 
 /// Creates the value that the handlers of a node get.
 fn api(node: &Node) -> Api {
-    Api(
-        Arc::new(Inner {
-            pressure: Default::default(),
-            agent: node.handle.clone(),
-            cluster: Arc::clone(&node.cluster),
-            host: node.vms.clone(),
+    api_with(node, node.handle.clone())
+}
 
-            me: node.cluster.identity().node,
-            relay: super::relay::Relay::new(
-                node.cluster.identity().node,
-                node.cluster.views(),
-                node.vms.clone(),
-                node.cluster
-                    .keyring()
-                    .derive(|_| unibody_client::connection::Credentials::new("")),
-            ),
-            cores: Vec::new(),
-            minutes: Default::default(),
-            address: node.address.clone(),
-            page: &[],
-            keys: node
-                .cluster
-                .keyring()
-                .derive(|secret| crate::access::Keys::new(&secret.api_token(), secret.signing_key()).into()),
-            logins: Default::default(),
-            refusals: Default::default(),
-            shares: Default::default(),
-            unrecorded: Default::default(),
-            sampler: Default::default(),
-            history: Default::default(),
-            loads: Default::default(),
-            running: Default::default(),
-        }),
-        None,
+fn api_with(node: &Node, agent: crate::cluster::MemberHandle) -> Api {
+    let (cluster, address) = (Arc::clone(&node.cluster), node.address.clone());
+    Api::new(
+        ClusterHandle::new(agent, cluster, node.vms.clone(), address, Vec::new()),
+        &[],
     )
+}
+
+#[test]
+fn a_late_node_after_a_committed_step_leaves_the_request_undecided() {
+    let node = Node::start();
+    let (api, code) = (api(&node), || Effects::current().qualify(busy()).code);
+    let request = EFFECTS.scope(Effects::default(), async {
+        assert_eq!(code(), Some(ErrorCode::NodeLate));
+        let step = Command::Drain {
+            node: api.me,
+            on: false,
+        };
+        crate::cluster::handle::site::blocking(&api, |site| site.commit(step))
+            .await
+            .unwrap();
+        assert_eq!(code(), Some(ErrorCode::Undecided));
+    });
+    tokio::runtime::Runtime::new().unwrap().block_on(request);
 }
 
 /// A guest that the cluster does not manage may use the volume.
@@ -412,7 +410,8 @@ fn a_volume_is_not_deleted_while_its_owner_does_not_answer() {
     check_unused(Some(node.cluster.identity().node)).unwrap();
     let Failure(status, why) = check_unused(Some(dead_node)).unwrap_err();
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(why.contains("node n2 can not be reached"), "{why}");
+    assert_eq!(why.code, Some(ErrorCode::NodeLate));
+    assert!(why.error.contains("node n2 can not be reached"), "{why}");
 }
 
 #[test]

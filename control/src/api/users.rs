@@ -6,21 +6,17 @@ use unibody_client::access::{CreatedToken, Invitation, NewRole, NewUser, TokenSu
 use unibody_state::{AccessCommand, Command, NamedToken, OperatorRights, Proof, Secret, User, UserChange};
 
 use super::extract::{JsonBody, Path};
-use super::failure::Failure;
 use super::sessions::change;
-use super::{Api, Done, certificates};
+use super::{Api, Done, Reply};
 use crate::access::digest;
+use crate::clock::now;
+use crate::duties::certificates;
 use crate::random::draw;
-use crate::snapshots::now;
 
 /// How long an invitation is valid.
 const INVITATION_SECONDS: u64 = 3600;
 
-async fn invite(
-    api: &Api,
-    name: &str,
-    how: impl FnOnce(Proof) -> UserChange,
-) -> Result<Json<Invitation>, Failure> {
+async fn invite(api: &Api, name: &str, how: impl FnOnce(Proof) -> UserChange) -> Reply<Invitation> {
     // The link has to work at once, and the authority is not widened once there is a user.
     certificates::renew_if_due(api).await?;
     let (code, until) = (format!("{name}.{}", draw()), now() + INVITATION_SECONDS);
@@ -33,7 +29,7 @@ async fn invite(
     ))
     .await?;
     Ok(Json(Invitation {
-        link: Secret(format!("https://{}/#/invitation/{code}", api.0.address)),
+        link: Secret(format!("https://{}/#/invitation/{code}", api.address)),
         invitation: Secret(code),
         until,
     }))
@@ -66,10 +62,7 @@ pub(super) async fn list_users(State(api): State<Api>) -> Json<Vec<UserSummary>>
 
 /// Adds a user. The invitation lets them set a password, once, within an hour.
 #[utoipa::path(post, path = "/v1/users", request_body = NewUser, responses((status = 200, body = Invitation)))]
-pub(super) async fn add_user(
-    State(api): State<Api>,
-    JsonBody(new): JsonBody<NewUser>,
-) -> Result<Json<Invitation>, Failure> {
+pub(super) async fn add_user(State(api): State<Api>, JsonBody(new): JsonBody<NewUser>) -> Reply<Invitation> {
     invite(&api, &new.name, |proof| UserChange::Add(new.role, proof)).await
 }
 
@@ -88,10 +81,7 @@ pub(super) async fn set_role(
 /// Ends a user's password, one-time codes, sessions and tasks, and invites them again.
 #[utoipa::path(post, path = "/v1/users/{name}/reset", params(("name" = String, Path)),
     responses((status = 200, body = Invitation)))]
-pub(super) async fn reset_user(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<Json<Invitation>, Failure> {
+pub(super) async fn reset_user(State(api): State<Api>, Path(name): Path<String>) -> Reply<Invitation> {
     invite(&api, &name, UserChange::Reset).await
 }
 
@@ -128,8 +118,8 @@ pub(super) async fn list_tokens(State(api): State<Api>) -> Json<Vec<TokenSummary
 pub(super) async fn add_token(
     State(api): State<Api>,
     JsonBody(TokenSummary { name, role, until }): JsonBody<TokenSummary>,
-) -> Result<Json<CreatedToken>, Failure> {
-    let token = api.0.keys.get().named_token(&name);
+) -> Reply<CreatedToken> {
+    let token = api.keys.get().named_token(&name);
     api.propose(Command::Access(AccessCommand::AddToken(
         name,
         NamedToken {

@@ -11,15 +11,15 @@ use serde_json::Value;
 use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::vm_host::{VmAct, VmChange, VmVolume, not_served};
-use unibody_state::{Command, DefinitionDigest, Refused, Role, State as Control, Vm, VmSpec};
+use unibody_state::{Command, DefinitionDigest, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::failure::{Failure, bad_request, conflict, unavailable};
-use super::names::name_of;
 use super::vms::{check_names, check_seconds, extend_schedule, stop};
-use super::volumes::attach;
-use super::{Api, Done, status};
+use super::{Api, Done, Reply};
 use crate::access::Identity;
+use crate::cluster::handle::status;
+use crate::cluster::handle::volumes::attach;
+use crate::failure::{Failure, bad_request, conflict, name_of, unavailable};
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
 const AMEND_ATTEMPTS_MAX: u32 = 50;
@@ -33,12 +33,6 @@ const REBOOT_SECONDS: u64 = 60;
 const SERVED_ATTEMPTS: u32 = 100;
 const SERVED_PAUSE: Duration = Duration::from_millis(200);
 
-/// Finds a VM by name.
-pub(super) fn find<'a>(state: &'a Control, name: &str) -> Result<&'a Vm, Failure> {
-    let vm = state.vms.get(name);
-    Ok(vm.ok_or_else(|| Refused::NoVm(name.to_owned()))?)
-}
-
 fn request(name: &str, act: VmAct) -> LocalRequest {
     LocalRequest::Vm {
         name: name.to_owned(),
@@ -49,7 +43,7 @@ fn request(name: &str, act: VmAct) -> LocalRequest {
 /// Asks the node of a running VM to carry out an action.
 async fn act(api: &Api, name: &str, act: VmAct) -> Done {
     let (view, _) = api.view().await;
-    let Some(node) = find(&view.state, name)?.node else {
+    let Some(node) = view.state.vm(name)?.node else {
         return Err(conflict(format!("VM {name} does not run: start it first")));
     };
     let done = api.ask(&view.state, node, request(name, act)).await;
@@ -60,7 +54,7 @@ async fn act(api: &Api, name: &str, act: VmAct) -> Done {
 /// The process of a VM, as its node reports it. Null if the VM has no node.
 async fn process(api: &Api, name: &str) -> Result<Value, Failure> {
     let (view, _) = api.view().await;
-    let Some(node) = find(&view.state, name)?.node else {
+    let Some(node) = view.state.vm(name)?.node else {
         return Ok(Value::Null);
     };
     let process = api.ask(&view.state, node, request(name, VmAct::Status)).await;
@@ -72,7 +66,7 @@ async fn process(api: &Api, name: &str) -> Result<Value, Failure> {
 async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Failure> {
     for _ in 0..MOVES_MAX {
         let (view, _) = api.view().await;
-        let vm = find(&view.state, name)?;
+        let vm = view.state.vm(name)?;
         let Some(node) = vm.node else {
             return Ok(());
         };
@@ -85,7 +79,7 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
         // To serve a volume read-only, the node attaches it again.
         for _ in 0..SERVED_ATTEMPTS {
             match (what, &applied) {
-                (VmAct::AddVolume(add), Err(why)) if why.contains(&not_served(&add.volume)) => {
+                (VmAct::AddVolume(add), Err(why)) if why.error.contains(&not_served(&add.volume)) => {
                     tokio::time::sleep(SERVED_PAUSE).await;
                     applied = ask().await;
                 }
@@ -94,7 +88,7 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
         }
         applied.map_err(conflict)?;
         let (view, _) = api.view().await;
-        if find(&view.state, name)?.epoch == epoch {
+        if view.state.vm(name)?.epoch == epoch {
             return Ok(());
         }
     }
@@ -107,12 +101,8 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
 async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, DefinitionDigest), Failure> {
     for _ in 0..AMEND_ATTEMPTS_MAX {
         let (view, _) = api.view().await;
-        let before = &find(&view.state, name)?.spec;
-        let (needs, definition) = api
-            .0
-            .host
-            .amend(&before.definition, change)
-            .map_err(bad_request)?;
+        let before = &view.state.vm(name)?.spec;
+        let (needs, definition) = api.host.amend(&before.definition, change).map_err(bad_request)?;
         check_names(&view.state, &needs)?;
         let digest = DefinitionDigest::of(&definition);
         let command = Command::DescribeVm {
@@ -130,7 +120,7 @@ async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, Defi
             // The command may still have been committed, so the state is checked.
             Err(failure) => {
                 let (view, confirmed) = api.view().await;
-                let present = DefinitionDigest::of(&find(&view.state, name)?.spec.definition);
+                let present = DefinitionDigest::of(&view.state.vm(name)?.spec.definition);
                 return match confirmed && present == digest {
                     true => Ok((before.clone(), digest)),
                     false => Err(failure),
@@ -144,15 +134,15 @@ async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, Defi
 }
 
 /// The state, the definition and the process of a VM. Viewers do not get `cloud_init` and `cmdline`.
-#[utoipa::path(get, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 200, body = VmDetail), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(get, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 200, body = VmDetail)))]
 pub(super) async fn vm(
     State(api): State<Api>,
     Extension(who): Extension<Identity>,
     Path(name): Path<String>,
-) -> Result<Json<VmDetail>, Failure> {
+) -> Reply<VmDetail> {
     let (view, _) = api.view().await;
     let state = &view.state;
-    let vm = find(state, &name)?;
+    let vm = state.vm(&name)?;
     let process = async {
         match vm.node {
             Some(node) => api.ask(state, node, request(&name, VmAct::Status)).await,
@@ -182,18 +172,18 @@ pub(super) async fn vm(
 }
 
 /// Kills a VM at once, without a shutdown of its guest. It stays stopped.
-#[utoipa::path(post, path = "/v1/vms/{name}/kill", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/kill", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn kill_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let (view, _) = api.view().await;
-    let node = find(&view.state, &name)?.node;
+    let node = view.state.vm(&name)?.node;
     // The state is changed first; otherwise the node would start the VM again. The change also stops a VM that is being
     // moved, as soon as it arrives on its new node.
     let stopped = stop(&api, name.clone(), Some(0)).await?;
     if let Some(node) = node {
         let killed = api.ask(&view.state, node, request(&name, VmAct::Kill)).await;
         killed.map_err(|why| {
-            unavailable(format!(
-                "{why}; VM {name} ends as soon as its node learns that it is to stop"
+            unavailable(why).with_consequence(&format!(
+                "VM {name} ends as soon as its node learns that it is to stop"
             ))
         })?;
     }
@@ -201,20 +191,20 @@ pub(super) async fn kill_vm(State(api): State<Api>, Path(name): Path<String>) ->
 }
 
 /// Stops the virtual CPUs of a VM.
-#[utoipa::path(post, path = "/v1/vms/{name}/pause", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/pause", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn pause_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     act(&api, &name, VmAct::Pause).await
 }
 
 /// Lets the virtual CPUs of a paused VM run again.
-#[utoipa::path(post, path = "/v1/vms/{name}/resume", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/resume", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn resume_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     act(&api, &name, VmAct::Resume).await
 }
 
 /// Shuts a VM down. Its node then starts it again with its present definition. Without a body the guest has one minute,
 /// then the VM is killed.
-#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204)))]
 pub(super) async fn reboot_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -222,7 +212,7 @@ pub(super) async fn reboot_vm(
 ) -> Done {
     let seconds = check_seconds(body.map_or(REBOOT_SECONDS, |body| body.seconds))?;
     let (view, _) = api.view().await;
-    if !find(&view.state, &name)?.spec.run {
+    if !view.state.vm(&name)?.spec.run {
         return Err(conflict(format!(
             "VM {name} was stopped: use `unibody vm start {name}`"
         )));
@@ -232,7 +222,7 @@ pub(super) async fn reboot_vm(
 
 /// Runs a VM under another VMM. The VM is shut down, and its node starts it again with the same volumes. A stopped VM
 /// uses the other VMM from its next start on.
-#[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204)))]
 pub(super) async fn swap_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -240,7 +230,7 @@ pub(super) async fn swap_vm(
 ) -> Done {
     let seconds = check_seconds(seconds)?;
     let (view, _) = api.view().await;
-    let node = find(&view.state, &name)?.node;
+    let node = view.state.vm(&name)?.node;
     if let Some(node) = node {
         // The VM must not be shut down if its node cannot run the other VMM.
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;
@@ -293,7 +283,7 @@ pub(super) async fn swap_vm(
 }
 
 /// Adds a volume to a VM: to its process at once if it runs, and to its definition.
-#[utoipa::path(post, path = "/v1/vms/{name}/volumes", params(("name" = String, Path)), request_body = VmVolume, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/volumes", params(("name" = String, Path)), request_body = VmVolume, responses((status = 204)))]
 pub(super) async fn add_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -348,7 +338,7 @@ fn has_volume(process: &Value, volume: &str) -> bool {
 }
 
 /// Removes a volume from a VM. If the VM runs, its guest has to release the volume first.
-#[utoipa::path(post, path = "/v1/vms/{name}/volumes/remove", params(("name" = String, Path)), request_body = VolumeOff, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/volumes/remove", params(("name" = String, Path)), request_body = VolumeOff, responses((status = 204)))]
 pub(super) async fn remove_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -356,14 +346,14 @@ pub(super) async fn remove_volume(
 ) -> Done {
     let seconds = check_seconds(seconds)?;
     let (view, _) = api.view().await;
-    let spec = &find(&view.state, &name)?.spec;
+    let spec = &view.state.vm(&name)?.spec;
     if !spec.volumes.contains(&volume) {
         let why = format!("VM {name} has no volume {volume}: see `unibody vm status {name}`");
-        return Err(Failure(StatusCode::NOT_FOUND, why));
+        return Err(Failure(StatusCode::NOT_FOUND, why.into()));
     }
     // The process must not lose a volume that the definition needs.
     let change = VmChange::RemoveVolume(volume.clone());
-    api.0.host.amend(&spec.definition, &change).map_err(conflict)?;
+    api.host.amend(&spec.definition, &change).map_err(conflict)?;
     let remove = VmAct::RemoveVolume {
         volume: volume.clone(),
         seconds,

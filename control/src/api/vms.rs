@@ -6,22 +6,19 @@ use axum::http::StatusCode;
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
 use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
 use unibody_state::{
-    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_NETWORKS, Keep, Link, Named,
-    NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule, SnapshotCommand, State as Control,
-    VmOptions, VmSpec,
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_LONG_NAMES, FORMAT_WITH_MIGRATION,
+    FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
+    SnapshotCommand, State as Control, VmOptions, VmSpec,
 };
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
-use super::failure::{Failure, bad_request, conflict, explain, forbidden};
-use super::names::{find_optional, name_of};
-use super::propose::{check_has_moves, check_upgraded};
 use super::{Api, Done};
 use crate::access::{Credential, Identity};
+use crate::cluster::handle::propose::check_format;
+use crate::failure::{Failure, bad_request, conflict, explain, find_optional, forbidden, name_of};
 
 /// Longest name in a VM's definition that every released version accepts, bytes.
 const SHORT_NAME_BYTES: usize = 48;
-/// From this format of the control state on, every node accepts longer names.
-const FORMAT_WITH_LONG_NAMES: u32 = 7;
 
 /// Refuses a timeout for a guest that is too long.
 pub(super) fn check_seconds(seconds: u64) -> Result<u64, Failure> {
@@ -91,7 +88,7 @@ pub(super) fn check_rights(
     if who.role == Role::Admin {
         return Ok(());
     }
-    let (host, before) = (&api.0.host, state.vms.get(&needs.name));
+    let (host, before) = (&api.host, state.vms.get(&needs.name));
     let had = before
         .and_then(|vm| host.privileges(&vm.spec.definition).ok())
         .unwrap_or_default();
@@ -139,7 +136,7 @@ fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Repla
         }
         (Some(expected), false) => expected,
     };
-    let vm = state.vms.get(name).ok_or(Refused::NoVm(name.to_owned()))?;
+    let vm = state.vm(name)?;
     let present = serde_json::from_str::<serde_json::Value>(&vm.spec.definition);
     match present.is_ok_and(|present| present == *expected) {
         true => Ok(Replaces::Only(DefinitionDigest::of(&vm.spec.definition))),
@@ -151,14 +148,14 @@ fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Repla
 }
 
 /// Defines a VM, or replaces its definition. A running VM gets the new definition at its next start.
-#[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204)))]
 pub(super) async fn define_vm(
     Making(api): Making,
     Extension(who): Extension<Identity>,
     Path(name): Path<String>,
     JsonBody(request): JsonBody<VmDefinition>,
 ) -> Done {
-    let (needs, definition) = api.0.host.check(&request.definition).map_err(bad_request)?;
+    let (needs, definition) = api.host.check(&request.definition).map_err(bad_request)?;
     if needs.name != name {
         return Err(bad_request(format!(
             "this is the definition of VM {}, not of VM {name}",
@@ -181,7 +178,7 @@ pub(super) async fn define_vm(
         let mut others = state.vms.iter().filter(|(other, _)| **other != name);
         others.any(|(_, vm)| vm.spec.definition.contains(text))
     };
-    let definition = (api.0.host)
+    let definition = (api.host)
         .identify(
             definition,
             before.map(|spec| &*spec.definition),
@@ -199,7 +196,7 @@ pub(super) async fn define_vm(
             "the new definition of VM {name} lacks volumes that it had; their data stays: {}",
             dropped.join(", ")
         );
-        api.0.cluster.record(EventKind::Vm, &name, text);
+        api.cluster.record(EventKind::Vm, &name, text);
     }
     Ok(done)
 }
@@ -231,7 +228,7 @@ pub(super) async fn extend_schedule(
                 let text = format!(
                     "volume {name} keeps its own schedule and snapshots; `unibody snapshot schedule {vm}` gives it that of VM {vm}"
                 );
-                api.0.cluster.record(EventKind::Vm, vm, text);
+                api.cluster.record(EventKind::Vm, vm, text);
             }
             (!has_own).then(|| Named {
                 name: name.clone(),
@@ -259,7 +256,7 @@ async fn define(
 ) -> Done {
     let name = needs.name.clone();
     if needs.has_cpu || needs.rules != Default::default() {
-        check_has_moves(state)?;
+        check_format(state, FORMAT_WITH_MIGRATION)?;
     }
     if state.format >= FORMAT_WITH_NETWORKS {
         let define = DefineVm {
@@ -274,7 +271,7 @@ async fn define(
         return api.propose_no_content(Command::DefineVm(define)).await;
     }
     if needs.needs_format_9 {
-        check_upgraded(state)?;
+        check_format(state, FORMAT_WITH_NETWORKS)?;
     }
     let (memory, volumes) = (needs.memory, needs.volumes);
     let command = match state.vms.contains_key(&name) && replaces != Replaces::Nothing {
@@ -304,7 +301,7 @@ async fn define(
 
 /// Starts a VM on the named node, or on one on which it fits. If it fits on none, it waits, and its status says for
 /// what. From then on the cluster keeps it running: if its node fails and it has `ha`, another node starts it.
-#[utoipa::path(post, path = "/v1/vms/{name}/start", params(("name" = String, Path)), request_body = OnNode, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/start", params(("name" = String, Path)), request_body = OnNode, responses((status = 204)))]
 pub(super) async fn start_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -312,7 +309,7 @@ pub(super) async fn start_vm(
 ) -> Done {
     let (view, _) = api.view().await;
     let state = &*view.state;
-    let vm = state.vms.get(&name).ok_or(Refused::NoVm(name.clone()))?;
+    let vm = state.vm(&name)?;
     let wanted = find_optional(state, on.node.as_deref())?;
     let run = Command::RunVm {
         name: name.clone(),
@@ -333,10 +330,10 @@ pub(super) async fn start_vm(
         )));
     }
     if let Err(reasons) = api.fits_on_chosen(state, &name, node).await {
-        let (node, reasons) = (name_of(state, node), reasons.join("; "));
-        return Err(conflict(format!(
-            "VM {name} can not start on node {node}: {reasons}"
-        )));
+        let node = name_of(state, node);
+        return Err(conflict(
+            reasons.reworded(format!("VM {name} can not start on node {node}: {reasons}")),
+        ));
     }
     let place = Command::PlaceVm {
         name: name.clone(),
@@ -356,7 +353,7 @@ pub(super) async fn start_vm(
 }
 
 /// Shuts down a VM, which then stays stopped. Without a body the guest has one minute, then the VM is killed.
-#[utoipa::path(post, path = "/v1/vms/{name}/stop", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(post, path = "/v1/vms/{name}/stop", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204)))]
 pub(super) async fn stop_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -377,7 +374,7 @@ pub(super) async fn stop(api: &Api, name: String, seconds: Option<u64>) -> Done 
 }
 
 /// Deletes a stopped VM. Its volumes stay.
-#[utoipa::path(delete, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 204), (status = "4XX", body = unibody_client::api::Problem)))]
+#[utoipa::path(delete, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn delete_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
     api.propose_no_content(Command::DeleteVm { name }).await
 }

@@ -17,9 +17,9 @@ use unibody_state::Changed;
 
 use super::Api;
 use super::admit::Permit;
-use super::ask::Reported;
-use super::status::{disks, nodes, vm, volume};
-use crate::raft::{self};
+use crate::cluster::handle::ask::Reported;
+use crate::cluster::handle::status::{disks, nodes, vm, volume};
+use crate::raft;
 use crate::state_store::{Follower, View};
 
 /// Longest time without a line. The node notices that a client has disconnected only when it sends something.
@@ -170,7 +170,7 @@ pub(super) fn lines(
     api: Api,
     quiet_max: Duration,
 ) -> impl futures_util::Stream<Item = Result<Vec<u8>, Infallible>> {
-    let views = api.0.cluster.views();
+    let views = api.cluster.views();
     futures_util::stream::unfold(
         (api, views, (Sent::default(), Follower::default()), true),
         move |(api, mut views, mut sent, is_first)| async move {
@@ -185,7 +185,7 @@ pub(super) fn lines(
                 }
                 let view: Arc<View> = views.borrow_and_update().clone();
                 let changed = sent.1.changes(&view);
-                let changes = sent.0.update(&view, &api.0.cluster.status(), changed.as_ref());
+                let changes = sent.0.update(&view, &api.cluster.status(), changed.as_ref());
                 let no_changes = Changes {
                     applied: view.applied,
                     ..Changes::default()

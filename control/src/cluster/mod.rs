@@ -2,11 +2,13 @@
 //!
 //! * `member`: the work of every node: the agent, and around it the lease, the links to other nodes and the VMs
 //! * `leader`: the work of the leader for the whole cluster: failover, evacuation and rebalancing
+//! * `handle`: how requests and background loops read and change the cluster, and ask its nodes
 //! * `handover`: what a node's process leaves to the next one
 //! * `config`: the configuration of a node
 
 mod config;
 mod error;
+pub(crate) mod handle;
 mod handover;
 pub(crate) mod leader;
 mod member;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibody_state::{Command, Node};
+use unibody_state::{Command, FORMAT_WITH_DESCRIBE_NODE, Node};
 
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
@@ -15,8 +15,6 @@ use super::net::{Call, CallError, Reply};
 const NODES_ASKED: usize = 16;
 /// A node asks every so many heartbeats whether it was removed.
 const ASKS_EVERY: u32 = 20;
-/// The first format of the control state in which a node can change its name and domain.
-const FORMAT_WITH_DESCRIBE_NODE: u32 = 7;
 /// Pause between two attempts to change the name and domain.
 const DESCRIBE_PAUSE: Duration = Duration::from_secs(30);
 

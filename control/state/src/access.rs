@@ -12,8 +12,6 @@ use utoipa::ToSchema;
 
 use crate::{Applied, Refused, State, check_limit, check_range, is_name};
 
-/// The first format with users, named tokens, tasks and alerts.
-pub const FORMAT_WITH_USERS: u32 = 17;
 /// Limit on the users, on the named tokens, and on each list of [`OperatorRights`].
 const ENTRIES_MAX: usize = 1000;
 /// A user who logs out of more sessions than this, before they would have ended, loses all sessions.

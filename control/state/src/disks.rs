@@ -16,9 +16,6 @@ pub const DISKS_MAX: usize = 1 << 12;
 /// The fill at which a disk counts as full. The rest is left to the writes of guests, so other work must not take it.
 pub const FULL_PERCENT: u64 = crate::planner::balance::FULL.0;
 
-/// The first format in which all nodes know disk format 3, whose disks may have a log and a larger chunk table.
-pub const FORMAT_WITH_LOGS: u32 = 14;
-
 /// A disk, as the state records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -309,9 +306,9 @@ mod tests {
         let most = |state: &State| state.usable(disk).unwrap().replicas_max();
         let table = |replicas_max| Command::DiskTable { disk, replicas_max };
         assert_eq!(most(&state), chunk_capacity(state.usable(disk).unwrap().bytes));
-        state.format = FORMAT_WITH_LOGS - 1;
+        state.format = crate::FORMAT_WITH_LOGS - 1;
         assert!(state.apply(&table(7)).is_err());
-        state.format = FORMAT_WITH_LOGS;
+        state.format = crate::FORMAT_WITH_LOGS;
         state.apply_all([table(7), add_disk(disk, NodeId::LOCAL, "a")]);
         assert_eq!(most(&state), 7);
         state.apply_all([table(u64::MAX)]);

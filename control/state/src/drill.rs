@@ -14,8 +14,6 @@ use unibody_dataplane::ids::CHUNK;
 
 use super::{Applied, Command, Disk, Refused, Replica, ReplicaState, State, Volume};
 
-/// The first format with drills.
-pub const FORMAT_WITH_DRILLS: u32 = 11;
 /// Most volumes of users in a drill.
 pub const DRILL_VOLUMES_MAX: usize = 64;
 

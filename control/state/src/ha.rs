@@ -133,7 +133,7 @@ impl State {
         waited: u32,
         to: Option<NodeId>,
     ) -> Result<Applied, Refused> {
-        let vm = Arc::clone(self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?);
+        let vm = Arc::clone(self.vm(name)?);
         if vm.node.is_none() || vm.failover_wait().is_none_or(|wait| wait > waited) {
             return Err(Refused::overtaken(name));
         }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AccessCommand, Applied, NODES_MAX, NodeId, Proof, Refused, Secret, State, check_range};
+use crate::{
+    AccessCommand, Applied, FORMAT_WITH_KEYS, NODES_MAX, NodeId, Proof, Refused, Secret, State, check_range,
+};
 
-/// The first format with keys, limits and strict networks. Its nodes speak only TLS to each other.
-pub const FORMAT_WITH_KEYS: u32 = 18;
 /// So many of the latest secrets are kept, to be shown to nodes that have missed rotations.
 pub const SECRETS_KEPT: usize = 16;
 

@@ -14,8 +14,6 @@ use super::{
     is_default, is_name,
 };
 
-/// The first format with codes and classes. All nodes know disk format 4.
-pub const FORMAT_WITH_LAYOUTS: u32 = 16;
 /// The time without a write after which data is coded, in seconds, and its limits.
 pub const COLD_AFTER: u32 = 3600;
 const COLD_AFTERS: std::ops::RangeInclusive<u32> = 1..=30 * 24 * 3600;

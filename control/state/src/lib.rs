@@ -29,6 +29,7 @@ mod drill;
 mod events;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
+mod formats;
 mod ha;
 mod ids;
 mod keys;
@@ -68,8 +69,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use access::{
-    Access, AccessCommand, Certified, FORMAT_WITH_USERS, NamedToken, OperatorRights, Proof, Role, Secret,
-    User, UserChange, WebCertificates, token_user,
+    Access, AccessCommand, Certified, NamedToken, OperatorRights, Proof, Role, Secret, User, UserChange,
+    WebCertificates, token_user,
 };
 pub use addresses::{Mac, Subnet};
 pub use alerts::{ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, Receiver, Told, Webhook};
@@ -80,22 +81,23 @@ pub use backups::{
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
-pub use disks::{DISKS_MAX, DiskRecord, FORMAT_WITH_LOGS, FULL_PERCENT, parts};
-pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS};
+pub use disks::{DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
+pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
+pub use formats::*;
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
-pub use keys::{FORMAT_WITH_KEYS, KeyCommand, Keys, NodeKey, SECRETS_KEPT};
-pub use layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand};
+pub use keys::{KeyCommand, Keys, NodeKey, SECRETS_KEPT};
+pub use layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, Layout, LayoutCommand};
 pub use migration::{
-    BANDWIDTHS, Balancing, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome,
-    NO_RETURN_S, PAUSE_LIMITS_MS, PAUSE_MAX_MS, Verdict, VmMove,
+    BANDWIDTHS, Balancing, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NO_RETURN_S, PAUSE_LIMITS_MS,
+    PAUSE_MAX_MS, Verdict, VmMove,
 };
 pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
 pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
 pub use old_copies::OldCopy;
-pub use older::{AbsentDisk, FORMAT_WITH_POSITIONS, OlderDisk};
+pub use older::{AbsentDisk, OlderDisk};
 pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use placement::Chunks;
 pub use refused::{Applied, Refused};
@@ -106,8 +108,8 @@ pub use rows::{Row, Rows};
 pub use salvage::{Age, Salvage, SalvageCommand};
 use serde::{Deserialize, Serialize};
 pub use snapshots::{
-    BASES_MAX, BEFORE_RESTORE, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX,
-    SNAPSHOTS_MAX, SnapshotCommand,
+    BASES_MAX, BEFORE_RESTORE, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX, SNAPSHOTS_MAX,
+    SnapshotCommand,
 };
 pub use tasks::{
     Attempt, RESULT_BYTES_MAX, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState, TaskStep, Tasks,
@@ -117,30 +119,12 @@ pub use unibody_dataplane::code::Scheme;
 pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
-pub use verification::{FORMAT_WITH_VERIFICATION, Finding, Verification, VerifyCommand};
+pub use verification::{Finding, Verification, VerifyCommand};
 pub use vm_rules::VmRules;
 pub use vm_spec::{DefineVm, Replaces, VmSpec};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 pub use volume::{Replica, ReplicaState, Volume};
 pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, shell_word};
-
-/// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
-/// for a new field, and for every change by which an equal command has another effect on an equal state.
-///
-/// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
-/// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
-/// both versions can follow one log.
-pub const FORMAT: u32 = 19;
-
-/// The first format with stamps and salvage. All nodes know disk format 5.
-pub const FORMAT_WITH_STAMPS: u32 = 19;
-
-/// The first format with networks, NICs, `ha`, maintenance and events.
-pub const FORMAT_WITH_NETWORKS: u32 = 9;
-
-/// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
-/// started in it.
-pub const FORMAT_OLDEST: u32 = 6;
 
 /// The whole control state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::owners::GENERATIONS_END;
 use super::{Applied, EVENT_BYTES_MAX, NodeId, Refused, State, Vm, check_range};
 
-/// The first format with moves of running VMs, rules for their placement, balance by load, and witnesses.
-pub const FORMAT_WITH_MIGRATION: u32 = 15;
 /// How long a guest may stand still by default before its move is given up, milliseconds.
 pub const PAUSE_MAX_MS: u32 = 2_000;
 /// The possible values of that limit.
@@ -251,7 +249,7 @@ impl State {
     }
 
     fn open_move(&self, name: &str, number: u32) -> Result<&VmMove, Refused> {
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         vm.moving()
             .filter(|open| open.number == number)
             .ok_or_else(|| Refused::overtaken(name))
@@ -266,7 +264,7 @@ impl State {
         order.bandwidth.map_or(Ok(()), |rate| {
             check_range("the bandwidth in bytes a second", rate, BANDWIDTHS)
         })?;
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         let conflict = |why| Err(Refused::Conflict(why));
         if number != vm.next_epoch() {
             return Err(Refused::overtaken(name));

@@ -22,9 +22,6 @@ use super::ids::{disk_uuid, hex_u128, position};
 use super::owners::GENERATIONS_END;
 use super::{Applied, Disk, Refused, Replica, ReplicaState, State, Volume};
 
-/// The first format of the control state that records the positions of disks.
-pub const FORMAT_WITH_POSITIONS: u32 = 7;
-
 /// An older copy of a disk that a node has found. Commands that contain it are refused if the disk was opened since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

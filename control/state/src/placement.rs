@@ -15,9 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use unibody_dataplane::placement::{Iter, Placement};
 
 use super::Replica;
-
-/// The first format in which placements are written as tables.
-const FORMAT_WITH_TABLES: u32 = 8;
+use crate::FORMAT_WITH_TABLES;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

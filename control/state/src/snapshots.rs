@@ -20,9 +20,8 @@ use super::{
     State, Volume, is_name,
 };
 use crate::BACKUP_PREFIX;
+use crate::FORMAT_WITH_SNAPSHOTS;
 
-/// The first format with snapshots and clones.
-pub const FORMAT_WITH_SNAPSHOTS: u32 = 12;
 /// Limit on the retained versions of a volume.
 pub const SNAPSHOTS_MAX: usize = 250;
 /// So many more are allowed for backups, which must be possible whatever the operator keeps. Since format 13.

@@ -13,9 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Applied, Disk, EVENT_BYTES_MAX, Named, NodeId, Point, Refused, State, Volume, is_default};
 
-/// The first format with verifications, and in which the number of copies can be changed.
-pub const FORMAT_WITH_VERIFICATION: u32 = 13;
-
 /// The blocks that have differed while one node owned the volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -160,6 +160,11 @@ impl State {
         vm.ok_or_else(|| Refused::NoVm(name.to_owned()))
     }
 
+    /// The VM with this name.
+    pub fn vm(&self, name: &str) -> Result<&Arc<Vm>, Refused> {
+        self.vms.get(name).ok_or_else(|| Refused::NoVm(name.into()))
+    }
+
     /// Records the taps of VMs that were defined before format 9. Those of placed VMs have no timeout yet.
     pub(super) fn record_legacy_nics(&mut self) {
         let has_nics = |vm: &Arc<Vm>| !legacy_nics(&vm.spec.definition).is_empty();
@@ -223,7 +228,7 @@ impl State {
         memory: u64,
         volumes: &[String],
     ) -> Result<Applied, Refused> {
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         if of.is_some_and(|of| of != DefinitionDigest::of(&vm.spec.definition)) {
             return Err(Refused::Overtaken {
                 name: name.to_owned(),
@@ -241,7 +246,7 @@ impl State {
     /// Replaces the definition of a VM. If the VM is placed, `held` computes its new [`Vm::held`]; the argument of
     /// `held` already has the new definition.
     fn replace_spec(&mut self, name: &str, spec: VmSpec, held: fn(&Vm) -> u64) -> Result<Applied, Refused> {
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         self.check_vm(name, &spec)?;
         // A VM may keep the memory that it has, even if its node now has less memory for VMs.
         if let Some(node) = vm.node.filter(|_| spec.memory > vm.memory()) {
@@ -266,7 +271,7 @@ impl State {
     }
 
     pub(super) fn delete_vm(&mut self, name: &str) -> Result<Applied, Refused> {
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         if vm.node.is_some() {
             return Err(Refused::VmPlaced(name.to_owned()));
         }
@@ -280,7 +285,7 @@ impl State {
         node: Option<NodeId>,
         epoch: u32,
     ) -> Result<Applied, Refused> {
-        let vm = self.vms.get(name).ok_or_else(|| Refused::NoVm(name.to_owned()))?;
+        let vm = self.vm(name)?;
         if vm.epoch != epoch {
             return Err(Refused::Overtaken {
                 name: name.to_owned(),

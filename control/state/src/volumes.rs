@@ -90,7 +90,8 @@ impl State {
         self.disks.get(&Disk(disk)).is_some_and(|record| record.out) && !self.has_replicas(disk)
     }
 
-    pub(super) fn volume(&self, name: &str) -> Result<&Volume, Refused> {
+    /// The volume with this name.
+    pub fn volume(&self, name: &str) -> Result<&Volume, Refused> {
         let volume = self.volumes.get(name).map(Arc::as_ref);
         volume.ok_or_else(|| Refused::NoVolume(name.to_owned()))
     }

@@ -124,6 +124,23 @@ fn no_modules_import_each_other() {
 }
 
 #[test]
+fn nothing_in_the_control_plane_imports_its_api() {
+    let api = ["control", "api"];
+    let imports_api = |path: &str, text: &str| {
+        module(path).is_some_and(|module| {
+            !module.starts_with(&api) && named(&module, text).iter().any(|used| used.starts_with(&api))
+        })
+    };
+    let mut sources = files().into_iter().filter(|path| module(path).is_some());
+    assert_eq!(sources.find(|path| imports_api(path, &read(path))), None);
+    assert!(imports_api(
+        "control/src/duties/alerts.rs",
+        "use crate::{api::Api, b};"
+    ));
+    assert!(imports_api("control/src/stream.rs", "fn f() { super::api::g() }"));
+}
+
+#[test]
 fn unit_tests_have_no_other_names_than_tests() {
     let is_misnamed = |path: &String| {
         let names = path.strip_suffix(".rs").and_then(|path| path.split_once("/src/"));

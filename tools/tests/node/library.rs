@@ -3,9 +3,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use serde_json::{Value, json};
-use unibody_client::Target;
-use unibody_jobs::{Caller, Event, Job};
+use serde_json::json;
+use unibody_client::{Serving, Target};
+use unibody_jobs::backup::{Access, MakeBackup, RestoreBackup};
+use unibody_jobs::image::ExportVolume;
+use unibody_jobs::volumes::CreateVolume;
+use unibody_jobs::{Caller, Event};
 
 use super::common::{Node, Place, serve};
 
@@ -18,35 +21,66 @@ fn start(place: &Place) -> (Node, Target, Vec<u8>) {
     (node, Target::Alone(control.into()), image)
 }
 
-fn run(job: Value, target: &Target, caller: &Caller) -> anyhow::Result<Value> {
-    serde_json::from_value::<Job>(job).unwrap().run(target, caller)
-}
-
-fn import(place: &Place, name: &str) -> Value {
-    let serving = json!({ "socket": place.path(&format!("{name}.sock")) });
-    json!({ "create-volume": { "name": name, "from": place.path("disk.raw"), "mirror": 1, "serving": serving } })
+fn import(place: &Place, name: &str) -> CreateVolume {
+    CreateVolume {
+        name: name.into(),
+        from: Some(place.str("disk.raw")),
+        mirror: Some(1),
+        serving: Serving::at(Some(place.path(&format!("{name}.sock")))),
+        ..CreateVolume::default()
+    }
 }
 
 fn content(place: &Place, target: &Target, name: &str) -> Vec<u8> {
-    let export = json!({ "export-volume": { "name": name, "to": place.path("export.raw") } });
-    run(export, target, &Caller::default()).unwrap();
+    let export = ExportVolume {
+        name: name.into(),
+        snapshot: None,
+        to: place.str("export.raw"),
+        format: None,
+        force: false,
+        far: false,
+    };
+    export.run(target, &Caller::default()).unwrap();
     std::fs::read(place.path("export.raw")).unwrap()
 }
 
 #[test]
-fn jobs_run_from_their_json_and_report_their_progress() {
+fn jobs_report_their_progress() {
     let place = Place::new();
     let (_node, target, image) = start(&place);
     let events = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&events);
     let caller = Caller::new(Arc::default(), move |event| sink.lock().unwrap().push(event));
-    let created = run(import(&place, "v"), &target, &caller).unwrap();
-    assert_eq!(created, json!({ "volume": "v", "size": 3 << 20, "mirror": 1 }));
-    let repository = json!({ "location": place.path("repository"), "password": "secret" });
-    let backup = json!({ "make-backup": { "name": "v", "repository": repository } });
-    run(backup, &target, &caller).unwrap();
-    let restore = json!({ "restore-backup": { "backup": "v", "name": "w", "socket": place.path("w.sock") } });
-    assert_eq!(run(restore, &target, &caller).unwrap()["volumes"], json!(["w"]));
+    let created = import(&place, "v").run(&target, &caller).unwrap();
+    assert_eq!(
+        json!(created),
+        json!({ "volume": "v", "size": 3 << 20, "mirror": 1 })
+    );
+    let repository = Access {
+        location: Some(place.str("repository")),
+        password: Some("secret".into()),
+        ..Access::default()
+    };
+    let backup = MakeBackup {
+        repository,
+        name: "v".into(),
+        volume: false,
+        full: false,
+    };
+    assert!(!format!("{backup:?}").contains("secret"));
+    backup.run(&target, &caller).unwrap();
+    let restore = RestoreBackup {
+        repository: Access::default(),
+        backup: "v".into(),
+        volume: false,
+        name: Some("w".into()),
+        only: None,
+        mirror: None,
+        layout: Default::default(),
+        socket: Some(place.path("w.sock")),
+        salvage: false,
+    };
+    assert_eq!(restore.run(&target, &caller).unwrap().volumes, ["w"]);
     assert!(content(&place, &target, "w") == image);
     let events = events.lock().unwrap();
     let complete = events.iter().filter_map(|event| match event {
@@ -70,10 +104,10 @@ fn a_cancelled_job_cleans_up_and_leaves_another_one_running() {
     let caller = Caller::new(Arc::default(), move |event| {
         if let Event::Progress { .. } = event {
             let mut ended = ended.lock().unwrap();
-            ended.get_or_insert_with(|| run(second.0.clone(), &second.1, &cancelling));
+            ended.get_or_insert_with(|| second.0.run(&second.1, &cancelling));
         }
     });
-    run(import(&place, "a"), &target, &caller).unwrap();
+    import(&place, "a").run(&target, &caller).unwrap();
     let error = outcome.lock().unwrap().take().unwrap().unwrap_err();
     assert_eq!(error.to_string(), "interrupted");
     assert_eq!(target.volume("b").unwrap(), None);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::{Deserialize, Serialize};
 use unibody_client::Target;
 use unibody_client::backups::BackupSettings;
 use unibody_state::BackupRepository;
@@ -14,8 +13,7 @@ use super::repository::Repository;
 use crate::caller::Caller;
 
 /// A repository, and those of its secrets that are given. The node's copy supplies the others.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Access {
     /// Where it is, as restic writes that. Without it, the only one that the node knows.
     pub location: Option<String>,

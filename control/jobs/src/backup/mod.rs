@@ -50,19 +50,15 @@ pub fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
 }
 
 /// Backs up a volume, or a VM with all its disks. The first run makes the repository.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct MakeBackup {
     /// The repository.
-    #[serde(default)]
     pub repository: Access,
     /// The VM or volume.
     pub name: String,
     /// The name is that of a volume, even if there is a VM with this name.
-    #[serde(default)]
     pub volume: bool,
     /// Read all data, not only what has changed.
-    #[serde(default)]
     pub full: bool,
 }
 
@@ -83,16 +79,13 @@ impl MakeBackup {
 }
 
 /// Lists the backups in a repository.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ListBackups {
     /// The repository.
-    #[serde(default)]
     pub repository: Access,
     /// Only those of this VM or volume.
     pub name: Option<String>,
     /// Only those of volumes.
-    #[serde(default)]
     pub volume: bool,
 }
 
@@ -120,16 +113,13 @@ pub struct Verified {
 }
 
 /// Checks that backups are complete, and reads their data.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct VerifyBackups {
     /// The repository.
-    #[serde(default)]
     pub repository: Access,
     /// `NAME` or `NAME@WHEN`. Without it, all backups.
     pub backup: Option<String>,
     /// The name is that of a volume, even if there is a VM with this name.
-    #[serde(default)]
     pub volume: bool,
     /// The part of the data to read, percent.
     pub sample: u8,
@@ -160,16 +150,13 @@ impl VerifyBackups {
 }
 
 /// Removes one backup, and frees its space.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ForgetBackup {
     /// The repository.
-    #[serde(default)]
     pub repository: Access,
     /// `NAME@WHEN`.
     pub backup: String,
     /// The name is that of a volume, even if there is a VM with this name.
-    #[serde(default)]
     pub volume: bool,
 }
 

@@ -27,16 +27,13 @@ const CLOCK_SLACK_SECONDS: u64 = 600;
 const SALVAGE: &str = "--salvage restores what is intact";
 
 /// Restores a backup as a new VM or volume, or as nothing. Nothing is overwritten, and a VM is not started.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct RestoreBackup {
     /// The repository.
-    #[serde(default)]
     pub repository: Access,
     /// `NAME` or `NAME@WHEN`.
     pub backup: String,
     /// The name is that of a volume, even if there are backups of a VM with this name.
-    #[serde(default)]
     pub volume: bool,
     /// The name of the new VM or volume. Without it, the one it had.
     pub name: Option<String>,
@@ -45,12 +42,10 @@ pub struct RestoreBackup {
     /// The number of copies. Without it, as many as it had.
     pub mirror: Option<u32>,
     /// The code and the classes. Without a code or copies, the cluster's default code, unless that has fewer copies than it had.
-    #[serde(default)]
     pub layout: NewLayout,
     /// On a node by itself: the socket of the volume.
     pub socket: Option<PathBuf>,
     /// Restore what is intact of a damaged backup.
-    #[serde(default)]
     pub salvage: bool,
 }
 

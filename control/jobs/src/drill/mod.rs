@@ -54,18 +54,15 @@ impl Kind {
 }
 
 /// Rehearses a failure in a cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Drill {
     /// What fails.
     pub kind: Kind,
     /// The disk or node that fails. Without it, the fullest one that is not on this node.
     pub victim: Option<String>,
     /// The volumes of users that take part.
-    #[serde(default)]
     pub volumes: Vec<String>,
     /// They may be left with one copy.
-    #[serde(default)]
     pub accept_one_copy: bool,
     /// The load. Without it, random reads and writes of 4 KiB.
     pub work: Option<Work>,
@@ -80,7 +77,6 @@ pub struct Drill {
     /// The victim returns after so many seconds, instead of being rebuilt elsewhere.
     pub back: Option<u64>,
     /// The load rests during the rebuild, whose speed is judged.
-    #[serde(default)]
     pub idle: bool,
     /// Whether times count for the verdict. Without it they do, except with [`Machines`].
     pub judges_times: Option<bool>,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use unibody_client::api::{ClusterStatus, DiskSummary};
+use unibody_client::api::{ClusterStatus, DiskSummary, ErrorCode, Problem};
 use unibody_client::drills::NewDrill;
 use unibody_client::layout::{Code, NewLayout};
 use unibody_dataplane::ids::CHUNK;
@@ -105,6 +105,7 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
     let mut reasons: Vec<_> = dead
         .map(|node| format!("node {} does not answer", node.name))
         .collect();
+    let code = (!reasons.is_empty()).then_some(ErrorCode::NodeLate);
     let failed = status
         .disks
         .iter()
@@ -150,11 +151,8 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
              space of deleted volumes as free"
         ));
     }
-    ensure!(
-        reasons.is_empty(),
-        "the drill was not begun: {}",
-        reasons.join("; ")
-    );
+    let error = format!("the drill was not begun: {}", reasons.join("; "));
+    ensure!(reasons.is_empty(), Problem { error, code });
     Ok(Plan {
         kind: args.kind,
         is_demo,

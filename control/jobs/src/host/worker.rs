@@ -6,11 +6,11 @@
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, Result, bail};
+use unibody_client::child;
 use unibody_vmm_adapter::VolumeSpec;
 
 use super::variables;
@@ -35,23 +35,16 @@ pub fn needs_bios(disk: &VolumeSpec) -> bool {
 /// Runs a worker. Returns what it has printed, if `output` is a pipe.
 fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<Vec<u8>> {
     // This path names the node's own version of the program, also after an upgrade has replaced the file.
-    let mut child = Command::new("/proc/self/exe")
-        .arg0("unibody")
+    let mut child = child::command("/proc/self/exe".as_ref())
         .args(["vm", "worker", task])
         .arg(argument)
-        .stdin(Stdio::piped())
         .stdout(output)
-        .stderr(Stdio::piped())
         .spawn()
         .context("a worker process can not be started")?;
     // The worker ends when this pipe is closed.
     let _input = child.stdin.take();
     let ended = child.wait_with_output()?;
-    match String::from_utf8_lossy(&ended.stderr).trim() {
-        _ if ended.status.success() => Ok(ended.stdout),
-        "" => bail!("a worker process ended with {}", ended.status),
-        error => bail!("{}", error.trim_start_matches("unibody: ")),
-    }
+    child::error_of(&ended).map_or(Ok(ended.stdout), |why| bail!(why))
 }
 
 /// In a worker: serves a volume to the NBD client that is connected to the standard output.

@@ -6,7 +6,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use unibody_client::Target;
 use unibody_client::text::whole_path;
 
@@ -19,8 +19,7 @@ use crate::nbd::{self, Offer};
 use crate::snapshot_reader::Reader;
 
 /// Writes a volume into a disk image.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ExportVolume {
     /// The volume.
     pub name: String,
@@ -31,10 +30,8 @@ pub struct ExportVolume {
     /// Without it, the format is what the file's name says, or else raw.
     pub format: Option<Format>,
     /// Replace a file that exists.
-    #[serde(default)]
     pub force: bool,
     /// Read through the API, because the node is on another machine.
-    #[serde(default)]
     pub far: bool,
 }
 
@@ -46,8 +43,7 @@ pub struct Exported {
 }
 
 /// Serves a volume over NBD until the job is cancelled.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ServeNbd {
     /// The volume.
     pub name: String,
@@ -56,7 +52,6 @@ pub struct ServeNbd {
     /// The socket to make.
     pub socket: PathBuf,
     /// Clients may write.
-    #[serde(default)]
     pub writable: bool,
 }
 

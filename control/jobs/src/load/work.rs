@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 /// Size of the largest request, bytes.
 pub const REQUEST_MAX: u64 = 1 << 30;
 
 /// What the requests do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pattern {
     /// Reads.
     Read,
@@ -21,7 +19,7 @@ pub enum Pattern {
 }
 
 /// A size or an offset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Size {
     /// In bytes.
     Bytes(u64),
@@ -40,7 +38,7 @@ impl Size {
 }
 
 /// When a load ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
     /// After this time, not counting the ramp.
     Time(Duration),
@@ -49,8 +47,7 @@ pub enum Length {
 }
 
 /// A load. The defaults are those of fio.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Work {
     /// What the requests do.
     pub pattern: Pattern,

@@ -16,7 +16,7 @@ use crate::clones::Clones;
 use crate::drill::Drill;
 use crate::image::{Origin, Quarantine};
 use crate::vm::create::CreateVm;
-use crate::vm::delete::DeleteVm;
+use crate::vm::delete;
 use crate::volumes::{CreateImage, CreateVolume};
 
 /// So many lost ranges of a salvage fit into a result.
@@ -54,13 +54,8 @@ pub(super) fn run(
             json!({ "of": job.name, "vms": vms })
         }
         Work::DeleteVm(old) => {
-            let job = DeleteVm {
-                name: old.name,
-                volumes: old.volumes,
-                snapshots: old.snapshots,
-            };
-            let volumes = job.run(target)?;
-            json!({ "vm": job.name, "deleted": true, "volumes_deleted": volumes.deleted, "volumes_kept": volumes.kept })
+            let volumes = delete::run(&old, target)?;
+            json!({ "vm": old.name, "deleted": true, "volumes_deleted": volumes.deleted, "volumes_kept": volumes.kept })
         }
         Work::Backup(new) => {
             let job = MakeBackup {

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::{Deserialize, Serialize};
 use unibody_client::api::{ClusterStatus, NewVolume};
 use unibody_client::layout::{Code, LayoutChange, NewLayout};
 use unibody_client::status::VolumeStatus;
@@ -22,8 +21,7 @@ use crate::volumes::{explain_layout, fill};
 const MACHINE_BYTES: usize = 64;
 
 /// Makes a VM of a cluster with its volumes, or nothing. The VM is not started.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct CreateVm {
     /// The VM. Its one disk has the VM's name.
     pub spec: VmSpec,
@@ -32,14 +30,12 @@ pub struct CreateVm {
     /// The image's format. Without it, what its name says.
     pub format: Option<Format>,
     /// The image of each of its CD-ROMs, in the same forms.
-    #[serde(default)]
     pub isos: Vec<String>,
     /// The size of its disk in bytes. Without it, that of the image.
     pub disk: Option<u64>,
     /// The number of copies of its volumes.
     pub mirror: Option<u32>,
     /// The code and the classes of its disk.
-    #[serde(default)]
     pub layout: NewLayout,
 }
 
@@ -246,12 +242,7 @@ fn open_volumes(
 
 /// Refuses a cluster with nodes that could not read the VM's definition.
 pub fn check_format(status: &ClusterStatus) -> Result<()> {
-    if status.format < FORMAT_WITH_NETWORKS {
-        bail!(
-            "`vm create` needs this version of the program on all nodes: upgrade them first, see `unibody status`"
-        );
-    }
-    Ok(())
+    unibody_state::require_format(status.format, FORMAT_WITH_NETWORKS).map_err(anyhow::Error::msg)
 }
 
 /// Refuses a VM that conflicts with what the cluster has.

@@ -1,26 +1,12 @@
 //! Deletes a VM with its volumes.
 
 use anyhow::{Context, Result, bail};
-use serde::{Deserialize, Serialize};
 use unibody_client::Target;
 use unibody_client::status::VolumeStatus;
-
-/// Deletes a stopped VM of a cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DeleteVm {
-    /// The VM.
-    pub name: String,
-    /// Delete its volumes too, except for images.
-    #[serde(default)]
-    pub volumes: bool,
-    /// Delete their snapshots too.
-    #[serde(default)]
-    pub snapshots: bool,
-}
+use unibody_client::tasks::VmDeletion;
 
 /// What has become of the volumes of a deleted VM.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Deleted {
     /// Those that are gone.
     pub deleted: Vec<String>,
@@ -28,40 +14,34 @@ pub struct Deleted {
     pub kept: Vec<String>,
 }
 
-impl DeleteVm {
-    /// Runs the job. It is short, and cannot be cancelled.
-    pub fn run(&self, target: &Target) -> Result<Deleted> {
-        let (client, name) = (target.cluster()?, &self.name);
-        let volumes = client.vm(name)?.summary.volumes;
-        let statuses = if self.volumes {
-            target.volumes()?
-        } else {
-            Vec::new()
-        };
-        let is = |name: &String, test: fn(&VolumeStatus) -> bool| {
-            statuses.iter().any(|status| status.name == *name && test(status))
-        };
-        let has_snapshots = |name: &String| is(name, VolumeStatus::has_snapshots);
-        if let Some(volume) = volumes
-            .iter()
-            .find(|volume| has_snapshots(volume) && !self.snapshots)
-        {
-            bail!("volume {volume} has snapshots: add --snapshots to delete them too");
-        }
-        client.delete_vm(name)?;
-        let goes = |name: &String| self.volumes && !is(name, VolumeStatus::is_image);
-        let (deleted, kept): (Vec<_>, Vec<_>) = volumes.into_iter().partition(goes);
-        for (index, volume) in deleted.iter().enumerate() {
-            let left = || {
-                format!(
-                    "VM {name} is deleted, but these volumes are not: {}",
-                    deleted[index..].join(", ")
-                )
-            };
-            target
-                .delete_when_unused(volume, has_snapshots(volume))
-                .with_context(left)?;
-        }
-        Ok(Deleted { deleted, kept })
+/// Deletes a stopped VM of a cluster. It is short, and cannot be cancelled.
+pub fn run(vm: &VmDeletion, target: &Target) -> Result<Deleted> {
+    let (client, name) = (target.cluster()?, &vm.name);
+    let volumes = client.vm(name)?.summary.volumes;
+    let statuses = if vm.volumes { target.volumes()? } else { Vec::new() };
+    let is = |name: &String, test: fn(&VolumeStatus) -> bool| {
+        statuses.iter().any(|status| status.name == *name && test(status))
+    };
+    let has_snapshots = |name: &String| is(name, VolumeStatus::has_snapshots);
+    if let Some(volume) = volumes
+        .iter()
+        .find(|volume| has_snapshots(volume) && !vm.snapshots)
+    {
+        bail!("volume {volume} has snapshots: add --snapshots to delete them too");
     }
+    client.delete_vm(name)?;
+    let goes = |name: &String| vm.volumes && !is(name, VolumeStatus::is_image);
+    let (deleted, kept): (Vec<_>, Vec<_>) = volumes.into_iter().partition(goes);
+    for (index, volume) in deleted.iter().enumerate() {
+        let left = || {
+            format!(
+                "VM {name} is deleted, but these volumes are not: {}",
+                deleted[index..].join(", ")
+            )
+        };
+        target
+            .delete_when_unused(volume, has_snapshots(volume))
+            .with_context(left)?;
+    }
+    Ok(Deleted { deleted, kept })
 }

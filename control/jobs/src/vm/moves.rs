@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use unibody_client::Client;
 use unibody_client::moves::{MoveStatus, NewMove};
 
@@ -14,13 +14,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request to move a VM.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct MoveVm {
     /// The VM.
     pub name: String,
     /// Where to, and within which limits.
-    #[serde(default)]
     pub how: NewMove,
 }
 

@@ -26,9 +26,9 @@ pub(super) fn masters(
     }
     if is_new && !known()?.has_master() {
         let end = Instant::now() + FORMAT_WAIT;
-        while alive()?.view().state.format < FORMAT_WITH_KEYS {
+        while let Err(why) = unibody_state::require_format(alive()?.view().state.format, FORMAT_WITH_KEYS) {
             if Instant::now() >= end {
-                return Err("that needs this version on all nodes: upgrade the others first".into());
+                return Err(why.into());
             }
             std::thread::sleep(Duration::from_millis(50));
         }

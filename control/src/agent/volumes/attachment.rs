@@ -189,7 +189,7 @@ impl Attachment {
                 name: self.name.clone(),
                 id: record.id,
             };
-            let time = crate::snapshots::now();
+            let time = crate::clock::now();
             context.propose(Command::Salvage(volume, SalvageCommand::Date(time)), |_| {
                 Input::Changed
             });

@@ -17,16 +17,19 @@ use unibody_client::room::Room;
 use unibody_client::tasks::PIECE_BYTES;
 use unibody_client::tasks::runner::Assignment;
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{FULL_PERCENT, Refused, Secret, TaskState, TaskStep, planner, scratch_volume};
+use unibody_state::{FULL_PERCENT, Secret, TaskState, TaskStep, planner, scratch_volume};
 
-use super::{attempt, find, order, process};
+use super::find;
 use crate::access::Identity;
 use crate::api::admit::read_body;
 use crate::api::events::Pending;
 use crate::api::extract::{JsonBody, Making, Path, Query};
-use crate::api::failure::{Failure, bad_request, conflict, forbidden, unavailable};
-use crate::api::{Api, Done, volumes};
-use crate::snapshots::{check_fill, fills, now};
+use crate::api::{Api, Done, Reply, volumes};
+use crate::clock::now;
+use crate::cluster::handle::volumes::attach;
+use crate::duties::tasks::{attempt, choose_node, process};
+use crate::failure::{Failure, bad_request, conflict, forbidden, unavailable};
+use crate::volumes::snapshots::{check_fill, fills};
 
 /// The pieces that the process holds at a time, and the repositories that it has listed at a time.
 static PIECES: Semaphore = Semaphore::const_new(16);
@@ -50,9 +53,7 @@ async fn transfer(
     (offset, length): (u64, usize),
     input: &[u8],
 ) -> Result<Vec<u8>, Failure> {
-    let socket = volumes::attach(api, volume, Some(&api.0.me.to_string()))
-        .await?
-        .socket;
+    let socket = attach(api, volume, Some(&api.me.to_string())).await?.socket;
     for _ in 1..TRIES.0 {
         match process::transfer(verb, &socket, offset, length, input).await {
             Ok(bytes) => return Ok(bytes),
@@ -65,14 +66,10 @@ async fn transfer(
 }
 
 async fn check_room(api: &Api, volume: &str) -> Result<(), Failure> {
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     let reported = api.disk_reports(&view.state).await;
     let fills = fills(reported.values().flat_map(|node| &node.disks));
-    let record = view
-        .state
-        .volumes
-        .get(volume)
-        .ok_or_else(|| Refused::NoVolume(volume.into()))?;
+    let record = view.state.volume(volume)?;
     Ok(check_fill(
         &fills,
         volume,
@@ -126,11 +123,11 @@ pub(in crate::api) async fn upload(
         }
         let copies = planner::classes::domains(state, None).clamp(1, 2) as u32;
         let mut new = NewVolume {
-            near: Some(api.0.me.to_string()),
+            near: Some(api.me.to_string()),
             ..NewVolume::new(&volume, task.order.upload.next_multiple_of(BLOCK as u64), copies)
         };
         let reported = api.disk_reports(&view.state).await;
-        let room = Room::of_cluster(crate::api::status::disks(state, &reported));
+        let room = Room::of_cluster(crate::cluster::handle::status::disks(state, &reported));
         new.layout.class = room.scratch_class(copies, new.size);
         volumes::create_volume(Making(api.within(attempt(&id, 0))), JsonBody(new)).await?;
     }
@@ -142,7 +139,7 @@ pub(in crate::api) async fn upload(
     }
     api.propose_no_content(attempt(&id, 0).step(
         now(),
-        TaskStep::Receive(offset, offset + length, order::node(&api, state)),
+        TaskStep::Receive(offset, offset + length, choose_node(&api, state)),
     ))
     .await
 }
@@ -173,11 +170,7 @@ pub(in crate::api) async fn read_volume(
     Query(Part { offset, length }): Query<Part>,
 ) -> Result<Vec<u8>, Failure> {
     let (view, _) = api.view().await;
-    let volume = view
-        .state
-        .volumes
-        .get(&name)
-        .ok_or_else(|| Refused::NoVolume(name.clone()))?;
+    let volume = view.state.volume(&name)?;
     view.state.check_finished(&name)?;
     if view.state.node_using(&name).is_some() {
         return Err(conflict(format!(
@@ -217,14 +210,14 @@ pub(in crate::api) struct Repository {
 pub(in crate::api) async fn list_backups(
     State(api): State<Api>,
     Query(Repository { repository }): Query<Repository>,
-) -> Result<Json<Value>, Failure> {
-    api.0.cluster.view().state.backups.repository(&repository)?;
+) -> Reply<Value> {
+    api.cluster.view().state.backups.repository(&repository)?;
     let _turn = LISTINGS.acquire().await;
-    let token = Secret(api.0.keys.get().lister(now() + LIST_TIMEOUT.as_secs()));
+    let token = Secret(api.keys.get().lister(now() + LIST_TIMEOUT.as_secs()));
     let assignment = Assignment {
         task: String::new(),
         work: repository,
-        address: api.0.address.clone(),
+        address: api.address.clone(),
         token,
         import_hosts: None,
     };

@@ -1,50 +1,35 @@
 //! Submits, shows and cancels tasks. `unibody_state` has their rules.
 //!
 //! * `order`: checks the work that a user asks for
-//! * `supervisor`: runs the tasks of this node, and takes those of lost nodes away; `process`: the processes that do the work
-//! * `data`: requests that such a process answers at once
+//! * `data`: requests that a short process answers at once
 
 pub(super) mod data;
 mod order;
-mod process;
-pub(super) mod supervisor;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use unibody_client::tasks::{TaskSummary, Work};
-use unibody_state::{Attempt, State as Control, Task, TaskState, TaskStep};
+use unibody_state::{FORMAT_WITH_USERS, State as Control, Task, TaskState, TaskStep};
 
-use super::Api;
-use super::activity::{self, Running};
 use super::admit::require;
 use super::events::Wording;
 use super::extract::{JsonBody, Path};
-use super::failure::{Failure, name_of};
-use super::propose::check_has_users;
+use super::{Api, Reply, activity};
 use crate::access::Identity;
-use crate::snapshots::now;
+use crate::clock::now;
+use crate::cluster::handle::propose::check_format;
+use crate::duties::tasks::{Running, attempt, work};
+use crate::failure::{Failure, name_of};
 
 fn find<'a>(state: &'a Control, id: &str) -> Result<&'a Task, Failure> {
     let missing = || {
         Failure(
             StatusCode::NOT_FOUND,
-            format!("there is no task {id}: see `unibody task list`"),
+            format!("there is no task {id}: see `unibody task list`").into(),
         )
     };
     Ok(state.tasks.get(id).ok_or_else(missing)?)
-}
-
-fn attempt(id: &str, number: u32) -> Attempt {
-    Attempt {
-        task: id.into(),
-        number,
-    }
-}
-
-/// The work of an open task, and [`order::doomed`]. `None` also if a later version has submitted it.
-fn work(task: &Task) -> Option<(Work, Vec<u32>)> {
-    serde_json::from_str(&task.order.work.0).ok()
 }
 
 fn summary(state: &Control, id: &str, task: &Task, running: &Running) -> TaskSummary {
@@ -106,10 +91,7 @@ pub(super) async fn list_tasks(State(api): State<Api>) -> Json<Vec<TaskSummary>>
 /// A task with its result.
 #[utoipa::path(get, path = "/v1/tasks/{name}", params(("name" = String, Path)),
     responses((status = 200, body = TaskSummary)))]
-pub(super) async fn task(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<Json<TaskSummary>, Failure> {
+pub(super) async fn task(State(api): State<Api>, Path(id): Path<String>) -> Reply<TaskSummary> {
     let (view, _) = api.view().await;
     let task = find(&view.state, &id)?;
     let running = if task.state == TaskState::Running {
@@ -139,7 +121,7 @@ pub(super) async fn submit_task(
 ) -> Result<(Extension<Wording>, Json<TaskSummary>), Failure> {
     require(&who, work.role())?;
     let (view, _) = api.upgraded_view().await;
-    check_has_users(&view.state)?;
+    check_format(&view.state, FORMAT_WITH_USERS)?;
     if !view.state.tasks.contains_key(&id) {
         order::check_names(&view.state, &id, &work)?;
     }
@@ -147,7 +129,7 @@ pub(super) async fn submit_task(
     let wording = Wording(format!("begin the task \"{}\"", order.title));
     api.propose(attempt(&id, 0).step(now(), TaskStep::Submit(order.into(), node)))
         .await?;
-    let view = api.0.cluster.view();
+    let view = api.cluster.view();
     Ok((
         Extension(wording),
         Json(summary(

@@ -6,10 +6,11 @@ use unibody_client::text::size;
 use unibody_state::{NAME_BYTES_MAX, NodeId, Refused, Secret, State, TaskOrder, is_name, scratch_volume};
 
 use crate::access::Identity;
-use crate::api::failure::{Failure, bad_request, conflict};
-use crate::api::names::find_node;
-use crate::api::{Api, room, vms};
-use crate::snapshots::now;
+use crate::api::{Api, vms};
+use crate::clock::now;
+use crate::cluster::handle::room;
+use crate::duties::tasks::{choose_node, doomed};
+use crate::failure::{Failure, bad_request, conflict, find_node};
 
 /// Longest work, bytes of JSON.
 const WORK_BYTES_MAX: usize = 96 << 10;
@@ -87,38 +88,6 @@ fn check_source(state: &State, source: &Source) -> Result<(), Failure> {
     }
 }
 
-/// The numbers of the volumes of a VM that is to be deleted. They are stored beside the work, since another VM may have its name
-/// when the task begins.
-pub(super) fn doomed(state: &State, work: &Work) -> Vec<u32> {
-    let vm = match work {
-        Work::DeleteVm(deletion) => state.vms.get(&deletion.name),
-        _ => None,
-    };
-    vm.iter()
-        .flat_map(|vm| &vm.spec.volumes)
-        .filter_map(|name| Some(state.volumes.get(name)?.id))
-        .collect()
-}
-
-/// The node for a task: this one, unless it is a witness or is being vacated.
-pub(super) fn node(api: &Api, state: &State) -> NodeId {
-    let silence = |id: NodeId| {
-        if id == api.0.me {
-            0
-        } else {
-            api.0
-                .cluster
-                .last_answer(id)
-                .map_or(u64::MAX, |at| at.elapsed().as_secs() / 5)
-        }
-    };
-    let best = state
-        .nodes
-        .iter()
-        .min_by_key(|(id, node)| (node.witness, silence(**id), node.is_vacating(), **id != api.0.me));
-    best.map_or(api.0.me, |(id, _)| *id)
-}
-
 /// The order for some work, and its node.
 pub(super) fn new(
     api: &Api,
@@ -126,10 +95,10 @@ pub(super) fn new(
     who: &Identity,
     mut work: Work,
 ) -> Result<(TaskOrder, NodeId), Failure> {
-    let mut node = node(api, state);
+    let mut node = choose_node(api, state);
     match &mut work {
         Work::CreateVm(new) => {
-            let (needs, definition) = api.0.host.check(&new.definition).map_err(bad_request)?;
+            let (needs, definition) = api.host.check(&new.definition).map_err(bad_request)?;
             if needs.name != new.name {
                 return Err(bad_request(format!(
                     "this is the definition of VM {}, not of VM {}",

@@ -10,7 +10,7 @@ use unibody_state::{Attempt, Command, NetworkKind, Secret, TaskOrder, TaskStep, 
 use super::node::Node;
 use crate::access::{SESSION_SECONDS, passwords};
 use crate::api::document;
-use crate::snapshots::now;
+use crate::clock::now;
 
 const PASSWORD: &str = "correct horse battery";
 
@@ -132,8 +132,9 @@ fn every_route_admits_exactly_its_roles() {
         node.token_of("admin"),
     ];
     let document: Value = serde_json::from_str(&document()).unwrap();
-    let routed = include_str!("../routes.rs")
-        .split('"')
+    let routed = crate::api::routes::ROUTES
+        .iter()
+        .map(|(_, path, _)| path)
         .filter(|word| word.starts_with("/v1/"));
     assert!(routed.clone().count() > 80 && routed.clone().all(|path| document["paths"].get(path).is_some()));
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -283,7 +284,7 @@ fn a_session_follows_its_user_and_ends_with_its_streams() {
         node.session_of("admin"),
         text(node.log_in("admin", PASSWORD, None), "token"),
     );
-    let old = super::api(&node).0.keys.get().session(
+    let old = super::api(&node).keys.get().session(
         "admin",
         &node.cluster.view().state.access.users["admin"],
         now() + SESSION_SECONDS - 301,

@@ -36,7 +36,12 @@ fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
     });
     let (runtime, handle) = (agent.runtime(), agent.handle());
     let running = std::thread::spawn(move || agent.run());
-    let status = || -> Value { runtime.block_on(handle.ask(LocalRequest::Status)).unwrap() };
+    let status = || -> Value {
+        runtime
+            .block_on(handle.ask(LocalRequest::Status))
+            .unwrap()
+            .unwrap()
+    };
     wait_until("the VM is listed", || status()["vms"] == json!(["stray"]));
     // No other node answers.
     let notices = status()["notices"].to_string();

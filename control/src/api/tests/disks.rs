@@ -139,16 +139,16 @@ fn a_dead_disk_that_the_cluster_has_forgotten_can_be_removed_from_the_list() {
 fn a_disk_whose_node_does_not_answer_is_neither_removed_nor_given_up() {
     let node = Node::start();
     let disk = node.first_disk();
-    let mut inner = Arc::into_inner(api(&node).0).unwrap();
     // This agent belongs to a node that has ended, so it does not answer.
-    inner.agent = Node::start().handle.clone();
-    let (api, name) = (Api(Arc::new(inner), None), || Path(disk.to_string()));
+    let agent = Node::start().handle.clone();
+    let (api, name) = (api_with(&node, agent), || Path(disk.to_string()));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let removed = runtime.block_on(remove_disk(State(api.clone()), name()));
     let given_up = runtime.block_on(give_up_disk(State(api), name()));
     for Failure(status, why) in [removed.unwrap_err(), given_up.map(drop).unwrap_err()] {
         assert_eq!(status, StatusCode::CONFLICT);
-        assert!(why.contains("node n1 does not answer"), "{why}");
+        assert_eq!(why.code, Some(ErrorCode::NodeLate));
+        assert!(why.error.contains("node n1 does not answer"), "{why}");
     }
     assert!(!node.cluster.view().state.disks[&disk].out);
 }

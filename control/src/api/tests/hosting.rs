@@ -4,6 +4,7 @@
 use unibody_state::fixtures::place_vm;
 
 use super::*;
+use crate::duties::reports::mtu_corrections;
 
 fn define(node: &Node, definition: &str) -> (u16, Value) {
     let path = format!("/v1/vms/{}", definition.split(' ').next().unwrap());
@@ -101,9 +102,10 @@ fn the_mtu_of_a_network_is_lowered_to_what_all_nodes_carry() {
     let mut state = Control::default();
     state.apply(&add_node(NodeId(1), "n1", "10.0.0.1:7400")).unwrap();
     assert!(
-        crate::api::propose::check_upgraded(&state)
+        crate::cluster::handle::propose::check_format(&state, unibody_state::FORMAT_WITH_NETWORKS)
             .unwrap_err()
             .1
+            .error
             .contains("upgrade")
     );
     state.apply(&Command::UseFormat { format: 9 }).unwrap();
@@ -112,9 +114,9 @@ fn the_mtu_of_a_network_is_lowered_to_what_all_nodes_carry() {
         ..Default::default()
     };
     let reported = [(NodeId(1), status)].into();
-    state.apply_all([networks::mtu_corrections(&state, &reported).remove(0)]);
+    state.apply_all([mtu_corrections(&state, &reported).remove(0)]);
     assert_eq!(networks::summaries(&state, &reported)[0].mtu, Some(1230));
-    assert_eq!(networks::mtu_corrections(&state, &reported), []);
+    assert_eq!(mtu_corrections(&state, &reported), []);
 }
 
 #[test]

@@ -10,8 +10,8 @@ use unibody_state::{Network, NetworkKind, Publish, Subnet, Vm};
 
 use super::fake_vms::FakeVms;
 use super::*;
-use crate::api::relay::{Endpoint, Relay};
 use crate::fixtures::{LIMIT, wait_for, wait_until};
+use crate::relay::{Endpoint, Relay, publish};
 use crate::state_store::View;
 
 const TOKEN: &str = "token";
@@ -77,6 +77,7 @@ impl Pair {
             self.views.subscribe(),
             Arc::new(FakeVms::default()),
             crate::fixtures::keyring('1').derive(|_| Credentials::new(TOKEN)),
+            Default::default(),
         );
         relay
             .published
@@ -88,7 +89,7 @@ impl Pair {
         ));
         wait_for("the relay starts", || relay.published_runtime.get().map(drop));
         let port = move |axum::extract::Path((name, port)), request| {
-            relay.serve(name, Endpoint::Port(port), request)
+            relay.serve(name, Endpoint::Port(port), request, std::future::pending())
         };
         let router = Router::new().route("/v1/vms/{name}/port/{port}", get(port));
         let (accepted, users) = tokio::sync::mpsc::channel(16);

@@ -10,14 +10,14 @@ use unibody_client::tls::{FIRST_BYTE, certificate};
 use super::*;
 
 /// A server without TLS, as in the first release. It gives the same answer to every request.
-pub(in crate::api) struct PlainNode {
-    pub(in crate::api) address: String,
+pub(crate) struct PlainNode {
+    pub(crate) address: String,
     requests: Arc<AtomicUsize>,
     _runtime: tokio::runtime::Runtime,
 }
 
 impl PlainNode {
-    pub(in crate::api) fn start(answer: Vec<u8>) -> Self {
+    pub(crate) fn start(answer: Vec<u8>) -> Self {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime
             .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
@@ -37,7 +37,7 @@ impl PlainNode {
         }
     }
 
-    pub(in crate::api) fn requests(&self) -> usize {
+    pub(crate) fn requests(&self) -> usize {
         self.requests.load(Ordering::Relaxed)
     }
 }

@@ -252,7 +252,7 @@ fn run_round(
         &VmFacts {
             waited,
             survey,
-            now: crate::snapshots::now(),
+            now: crate::clock::now(),
         },
     );
     let mut count = actions.len();

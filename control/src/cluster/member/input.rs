@@ -47,10 +47,9 @@ impl MemberHandle {
         receiver
     }
 
-    /// Sends a request, and waits for the answer.
-    pub async fn ask(&self, request: LocalRequest) -> LocalAnswer {
-        let answer = self.send(|reply| Input::Request(request, reply)).await;
-        answer.unwrap_or_else(shutting_down)
+    /// Sends a request, and waits for the answer. `None` if the node is shutting down.
+    pub async fn ask(&self, request: LocalRequest) -> Option<LocalAnswer> {
+        self.send(|reply| Input::Request(request, reply)).await.ok()
     }
 
     /// [`MemberHandle::ask`] for a thread outside of a runtime.

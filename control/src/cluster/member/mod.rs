@@ -251,9 +251,9 @@ impl Member {
     }
 
     /// A keeper for the verification of the volumes that this node owns.
-    pub(crate) fn keeper(&self) -> crate::verify::Keeper {
+    pub(crate) fn keeper(&self) -> crate::volumes::verify::Keeper {
         let context = &self.context;
-        crate::verify::Keeper::new(
+        crate::volumes::verify::Keeper::new(
             self.agent.context.plane.verifier(),
             context.me,
             &context.state_dir,

@@ -9,8 +9,8 @@ use unibody_client::snapshots::Survey;
 use unibody_state::{Named, Purpose};
 
 use super::Member;
-use crate::snapshots::{Cutting, NOT_SERVED, Surveyed};
 use crate::spawn::spawn;
+use crate::volumes::snapshots::{Cutting, NOT_SERVED, Surveyed};
 
 /// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
 fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {

@@ -232,7 +232,7 @@ pub fn default_width(state: &State) -> u32 {
         .clamp(1, WIDTH_DEFAULT_MAX)
 }
 
-/// Chooses disks for `count` new chunks with `copies` replicas each.
+/// [`plan_chunks_near`] without preferences, for the simulators.
 ///
 /// # Errors
 /// If there are too few failure domains, or too many chunks for one command.
@@ -240,8 +240,8 @@ pub fn plan_chunks(state: &State, count: u32, copies: u32) -> Result<Vec<Vec<Dis
     plan_chunks_near(state, count, copies, None, None, &BTreeSet::new())
 }
 
-/// [`plan_chunks`] for a volume that the node `near` will use: that node's own disks are preferred. No replica goes to
-/// the disks in `full`, or outside of `class`.
+/// Chooses disks for `count` new chunks with `copies` replicas each, preferably those of the node `near`. No
+/// replica goes to the disks in `full`, or outside of `class`.
 ///
 /// # Errors
 /// If there are too few failure domains, or too many chunks for one command.

@@ -480,7 +480,7 @@ fn schedules_text(settings: &BackupSettings) -> String {
     }
 }
 
-/// A run that a node has started. See `unibody_control::backups`.
+/// A run that a node has started. See `unibody_control::volumes::backups`.
 fn scheduled(target: &Target, caller: &Caller) -> Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;

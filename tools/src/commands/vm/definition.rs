@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use unibody_client::Client;
 use unibody_client::api::VmDefinition;
+use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::text::size;
 use unibody_jobs::host;
 use unibody_vmm_adapter::spec::Memory;
@@ -154,7 +155,10 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         match store() {
             Ok(changed) => break changed,
             Err(error) if crate::output::confirm(&format!("{error:#}\nEdit it again?"))? => {}
-            Err(error) => bail!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
+            Err(error) => bail!(Problem {
+                error: format!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
+                code: ErrorCode::of(&error),
+            }),
         }
     };
     let text = match changed {

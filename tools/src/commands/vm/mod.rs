@@ -17,12 +17,13 @@ use create::{CreateArgs, create};
 use serde_json::{Value, json};
 use state::{Kills, process_text, until, until_started, until_under};
 use unibody_client::local_request::LocalRequest;
+use unibody_client::tasks::VmDeletion;
 use unibody_client::vm_host::VmVolume;
 use unibody_client::{Client, Target, segment, text};
-use unibody_control::api::Stream;
+use unibody_control::Stream;
 use unibody_jobs::clones::Clones;
 use unibody_jobs::host;
-use unibody_jobs::vm::delete::{DeleteVm, Deleted};
+use unibody_jobs::vm::delete::{self, Deleted};
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
     RuntimeRoot, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
@@ -237,7 +238,11 @@ impl GuestTimeout {
 fn stream(client: &Client, vm: &str, endpoint: &str) -> Result<Stream> {
     let (credentials, address, security) = client.connection();
     let path = format!("/v1/vms/{}/{endpoint}", segment(vm));
-    Ok(Stream::open(credentials, address, security, &path)?)
+    Stream::open(credentials, address, security, &path).map_err(|error| {
+        error
+            .downcast::<unibody_client::api::Problem>()
+            .map_or_else(Into::into, Into::into)
+    })
 }
 
 fn read_spec(path: &Path) -> Result<VmSpec> {
@@ -449,7 +454,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             volumes,
             snapshots,
         } => {
-            let job = DeleteVm {
+            let job = VmDeletion {
                 name,
                 volumes,
                 snapshots,
@@ -529,8 +534,8 @@ fn is_known(client: &Client, word: &Path) -> Result<bool> {
     Ok(known)
 }
 
-fn delete(client: &Client, job: &DeleteVm, out: Out) -> Result<()> {
-    let (name, Deleted { deleted, kept }) = (&job.name, job.run(&client.into())?);
+fn delete(client: &Client, job: &VmDeletion, out: Out) -> Result<()> {
+    let (name, Deleted { deleted, kept }) = (&job.name, delete::run(job, &client.into())?);
     let text = match kept[..] {
         [] => String::new(),
         _ => format!(

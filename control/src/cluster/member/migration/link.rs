@@ -90,7 +90,8 @@ impl Link {
                 tokio::time::timeout(OPEN_TIMEOUT, opening).await?
             }) {
                 Ok(Ok(stream)) => return Ok(Link { stream, runtime }),
-                Ok(Err((_, error))) | Err(error) => why = error,
+                Ok(Err(refusal)) => why = refusal.1.error,
+                Err(error) => why = error,
             }
         }
         Err(why)

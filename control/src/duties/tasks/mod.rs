@@ -1,0 +1,71 @@
+//! Runs tasks. `unibody_state` has their rules.
+//!
+//! * `supervisor`: runs the tasks of this node, and takes those of lost nodes away
+//! * `process`: the processes that do the work
+
+pub(crate) mod process;
+pub(crate) mod supervisor;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use unibody_client::tasks::{Progress, Work};
+use unibody_state::{Attempt, NodeId, State, Task};
+
+use crate::cluster::handle::ClusterHandle;
+
+/// What the runner of a task has reported.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reports {
+    pub(crate) progress: Option<Progress>,
+    pub(crate) steps: Vec<String>,
+    pub(crate) notes: Vec<String>,
+}
+
+/// The running tasks by id.
+pub(crate) type Running = BTreeMap<String, Reports>;
+
+pub(crate) fn attempt(id: &str, number: u32) -> Attempt {
+    Attempt {
+        task: id.into(),
+        number,
+    }
+}
+
+/// The work of an open task, and [`doomed`]. `None` also if a later version has submitted it.
+pub(crate) fn work(task: &Task) -> Option<(Work, Vec<u32>)> {
+    serde_json::from_str(&task.order.work.0).ok()
+}
+
+/// The numbers of the volumes of a VM that is to be deleted. They are stored beside the work, since another VM may have its name
+/// when the task begins.
+pub(crate) fn doomed(state: &State, work: &Work) -> Vec<u32> {
+    let vm = match work {
+        Work::DeleteVm(deletion) => state.vms.get(&deletion.name),
+        _ => None,
+    };
+    vm.iter()
+        .flat_map(|vm| &vm.spec.volumes)
+        .filter_map(|name| Some(state.volumes.get(name)?.id))
+        .collect()
+}
+
+/// The node for a task: this one, unless it is a witness or is being vacated.
+pub(crate) fn choose_node(handle: &ClusterHandle, state: &State) -> NodeId {
+    let silence = |id: NodeId| {
+        if id == handle.me {
+            0
+        } else {
+            handle
+                .cluster
+                .last_answer(id)
+                .map_or(u64::MAX, |at| at.elapsed().as_secs() / 5)
+        }
+    };
+    let best = state
+        .nodes
+        .iter()
+        .min_by_key(|(id, node)| (node.witness, silence(**id), node.is_vacating(), **id != handle.me));
+    best.map_or(handle.me, |(id, _)| *id)
+}

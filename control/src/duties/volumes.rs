@@ -1,0 +1,68 @@
+//! Drives the background work of `crate::volumes`: snapshots, backups and verification.
+
+use unibody_state::FORMAT_WITH_SNAPSHOTS;
+
+use crate::clock::now;
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::handle::site::ClusterSite;
+use crate::volumes::backups::Runs;
+use crate::volumes::snapshots::{CHORES_INTERVAL, Chores};
+use crate::volumes::verify::{self, Keeper};
+
+/// While this node leads, takes scheduled snapshots and deletes those that have to go.
+pub(crate) async fn do_chores(handle: ClusterHandle) {
+    let mut chores = Chores::default();
+    loop {
+        tokio::time::sleep(CHORES_INTERVAL).await;
+        let view = handle.cluster.view();
+        if handle.cluster.is_leader()
+            && view.state.format >= FORMAT_WITH_SNAPSHOTS
+            && Chores::are_possible(&view.state)
+        {
+            let site = ClusterSite::new(handle.clone());
+            let round = tokio::task::spawn_blocking(move || {
+                chores.run(&site, crate::clock::now());
+                chores
+            });
+            chores = round.await.unwrap_or_default();
+        }
+    }
+}
+
+/// While this node leads, starts the backups that are due.
+pub(crate) async fn run_backups(handle: ClusterHandle) {
+    let mut runs = Runs::default();
+    loop {
+        tokio::time::sleep(CHORES_INTERVAL).await;
+        let leads = handle.cluster.is_leader();
+        if runs.have_work(&handle.cluster.view().state.backups, leads, now()) {
+            runs.node = vec![
+                ("UNIBODY_API", handle.address.clone().into()),
+                (
+                    "UNIBODY_TOKEN",
+                    handle.cluster.keyring().secret().api_token().into(),
+                ),
+            ];
+            let site = ClusterSite::new(handle.clone());
+            let step = tokio::task::spawn_blocking(move || {
+                runs.step(&site, leads, now());
+                runs
+            });
+            runs = step.await.unwrap_or_default();
+        }
+    }
+}
+
+/// Drives the verification of the volumes that this node owns.
+pub(crate) async fn verify_replicas(handle: ClusterHandle, mut keeper: Keeper) {
+    loop {
+        tokio::time::sleep(verify::INTERVAL).await;
+        let (site, view) = (ClusterSite::new(handle.clone()), handle.cluster.view());
+        let step = tokio::task::spawn_blocking(move || {
+            keeper.step(&site, &view.state);
+            keeper
+        });
+        let Ok(back) = step.await else { return };
+        keeper = back;
+    }
+}

@@ -1,0 +1,210 @@
+//! Chooses the code and the classes of volumes, for a node by itself and for a cluster. `status` reports them.
+
+mod status;
+
+pub(crate) use status::{coded_status, describe};
+use unibody_client::layout::{Code, NewLayout};
+
+use unibody_state::planner::classes::{classes, domains, of_mirrors};
+use unibody_state::{
+    ANY_CLASS, Command, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand, MIRROR_MAX, Refused, Scheme, State,
+    Volume,
+};
+
+/// The copies of a volume that asks for nothing.
+const COPIES_DEFAULT: u32 = 2;
+
+pub(crate) fn check_format(state: &State) -> Result<(), Refused> {
+    unibody_state::require_format(state.format, FORMAT_WITH_LAYOUTS)
+        .map_err(|why| Refused::Conflict(why.into()))
+}
+
+/// The fastest class with so many failure domains, if there are several classes.
+fn fastest(state: &State, needed: u32) -> Option<String> {
+    let all = classes(state);
+    all.iter()
+        .find(|(_, domains)| all.len() > 1 && *domains >= needed as usize)
+        .map(|(class, _)| (*class).to_owned())
+}
+
+/// Refuses a class, or all disks, with fewer failure domains than `needed`.
+fn check_domains(
+    state: &State,
+    class: Option<&str>,
+    (what, needed): (&str, u32),
+    instead: impl Fn(usize) -> Option<String>,
+) -> Result<(), Refused> {
+    let found = domains(state, class);
+    Err(Refused::Conflict(match class {
+        _ if found >= needed as usize => return Ok(()),
+        Some(class) if found == 0 => {
+            let known: Vec<_> = classes(state)
+                .into_iter()
+                .map(|(class, _)| class)
+                .chain([ANY_CLASS])
+                .collect();
+            format!("no disk has the class {class:?}: use {}", known.join(" or "))
+        }
+        _ => format!(
+            "{what} disks{} in {needed} failure domains, but there are only {found}: {}add disks in another domain",
+            class
+                .map(|class| format!(" of class {class}"))
+                .unwrap_or_default(),
+            instead(found)
+                .map(|other| format!("use {other}, or "))
+                .unwrap_or_default()
+        ),
+    }))
+}
+
+fn check_scheme(state: &State, scheme: Scheme, class: Option<&str>) -> Result<(), Refused> {
+    let narrower = |found| {
+        Scheme::ALL
+            .into_iter()
+            .rfind(|other| other.width() as usize <= found)
+            .map(|other| other.to_string())
+    };
+    check_domains(
+        state,
+        class,
+        (&format!("{scheme} needs"), scheme.width()),
+        narrower,
+    )
+}
+
+/// The layout and the copies that a request makes of those of a volume. Without one, a class is chosen too.
+pub(crate) fn resolve(
+    state: &State,
+    old: Option<&Volume>,
+    new: &NewLayout,
+    mirror: Option<u32>,
+) -> Result<(Layout, u32), Refused> {
+    if !new.is_empty() {
+        check_format(state)?;
+    }
+    let mut layout = old.map(|old| Layout::clone(&old.layout)).unwrap_or_default();
+    layout.code = new.code.map_or(layout.code, |code| code.0);
+    layout.cold_after = new.cold_after.or(layout.cold_after);
+    layout.cold_class = new.cold_class.clone().or(layout.cold_class);
+    let copies = mirror
+        .or(layout.code.map(Scheme::copies))
+        .unwrap_or(old.map_or(COPIES_DEFAULT, |old| old.mirror));
+    if !(1..=MIRROR_MAX).contains(&copies) {
+        return Err(Refused::Mirror(copies));
+    }
+    match &new.class {
+        Some(class) if class == ANY_CLASS => layout.class = None,
+        Some(class) => {
+            check_domains(
+                state,
+                Some(class),
+                (&format!("{copies} copies need"), copies),
+                |_| None,
+            )?;
+            layout.class = Some(class.clone());
+        }
+        None if old.is_none() => layout.class = fastest(state, copies),
+        None => {}
+    }
+    let Some(scheme) = layout.code else {
+        if new.cold_class.is_some() || new.cold_after.is_some() {
+            return Err(Refused::Invalid(
+                "--cold-class and --cold-after are for a coded volume: add --code".into(),
+            ));
+        }
+        return Ok((
+            Layout {
+                class: layout.class,
+                ..Layout::default()
+            },
+            copies,
+        ));
+    };
+    if copies != scheme.copies() {
+        return Err(Refused::Invalid(format!(
+            "the mirrors above {scheme} have {} copies: leave out --mirror, or use --code off",
+            scheme.copies()
+        )));
+    }
+    if new.code.is_some()
+        && new.class.is_none()
+        && layout.cold_class.is_none()
+        && domains(state, layout.class.as_deref()) < scheme.width() as usize
+    {
+        layout.cold_class = Some(fastest(state, scheme.width()).unwrap_or(ANY_CLASS.into()));
+    }
+    if new.code.is_some() || old.is_none_or(|old| old.layout.stripes_class() != layout.stripes_class()) {
+        check_scheme(state, scheme, layout.stripes_class())?;
+    }
+    Ok((layout, copies))
+}
+
+/// The layout and the copies of a new volume. While the default code is impossible, it gets mirrors.
+pub(crate) fn of_new(state: &State, new: &NewLayout, mirror: Option<u32>) -> Result<(Layout, u32), Refused> {
+    let Some(scheme) = state
+        .default_code
+        .filter(|_| mirror.is_none() && new.code.is_none())
+    else {
+        return resolve(state, None, new, mirror);
+    };
+    let class = new.class.as_deref().filter(|class| *class != ANY_CLASS);
+    let of_stripes = new
+        .cold_class
+        .as_deref()
+        .or(class)
+        .filter(|class| *class != ANY_CLASS);
+    // A class without any disk is mistyped.
+    let of_stripes = of_stripes.filter(|class| domains(state, Some(class)) > 0);
+    if domains(state, of_stripes) < scheme.width() as usize {
+        let mirrors = NewLayout {
+            class: new.class.clone(),
+            ..NewLayout::default()
+        };
+        let copies = (domains(state, class) as u32).clamp(COPIES_DEFAULT, scheme.copies());
+        return resolve(state, None, &mirrors, Some(copies));
+    }
+    resolve(
+        state,
+        None,
+        &NewLayout {
+            code: Some(Code(Some(scheme))),
+            ..new.clone()
+        },
+        None,
+    )
+    .map_err(|why| {
+        Refused::Conflict(format!(
+            "{why}. The cluster's default code is {scheme}, and --mirror or --code overrides it"
+        ))
+    })
+}
+
+/// The layout of a clone: that of its base, or else the default code if that has as many copies.
+pub(crate) fn of_clone(state: &State, base: &Volume) -> Layout {
+    let default = state
+        .default_code
+        .filter(|scheme| base.layout.code.is_none() && scheme.copies() == base.mirror);
+    let new = NewLayout {
+        code: default.map(|scheme| Code(Some(scheme))),
+        class: fastest(state, base.mirror).filter(|_| of_mirrors(state, base, base.mirror).is_none()),
+        ..NewLayout::default()
+    };
+    resolve(state, Some(base), &new, None).map_or_else(|_| Layout::clone(&base.layout), |(layout, _)| layout)
+}
+
+/// A warning while the default code is impossible.
+pub(crate) fn default_warning(state: &State) -> Option<String> {
+    let why = check_scheme(state, state.default_code?, None).err()?;
+    Some(format!(
+        "new volumes get mirrors, because the default code is impossible: {why}"
+    ))
+}
+
+/// The command that sets the code of new volumes.
+pub(crate) fn set_default(state: &State, Code(scheme): Code) -> Result<Command, Refused> {
+    check_format(state)?;
+    scheme
+        .into_iter()
+        .try_for_each(|scheme| check_scheme(state, scheme, None))?;
+    Ok(Command::Layout(LayoutCommand::Default(scheme)))
+}

@@ -1,0 +1,75 @@
+//! What the node that owns some volumes does for a snapshot or a restore: it cuts them, and commits the cuts.
+
+use std::time::Duration;
+
+use unibody_dataplane::ids::{Generation, Version, VolumeId, VolumeIndex};
+use unibody_dataplane::plane::{CutError, Cutter, Plane};
+use unibody_state::{Command, Named, Part, Point, Purpose, Refused, SnapshotCommand};
+
+use crate::random::random;
+
+/// How long the writes before a cut may take to become durable.
+const STABLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The answer if another attempt may succeed in a moment.
+pub(crate) const NOT_SERVED: &str = "a volume is being attached or detached: try again";
+
+/// A snapshot or restore that the owner's node has accepted.
+pub(crate) struct Cutting {
+    cutter: Cutter,
+    /// The volumes, and the generations in which the node owns them.
+    volumes: Vec<(Named, u32)>,
+    purpose: Purpose,
+}
+
+impl Cutting {
+    /// `owned`: the volumes, each with its index and generation on this node.
+    pub(crate) fn new(plane: &Plane, owned: Vec<(Named, VolumeIndex, u32)>, purpose: Purpose) -> Self {
+        Cutting {
+            cutter: plane.cutter(owned.iter().map(|(named, index, _)| (*index, VolumeId(named.id)))),
+            volumes: owned
+                .into_iter()
+                .map(|(named, _, generation)| (named, generation))
+                .collect(),
+            purpose,
+        }
+    }
+
+    /// Cuts the volumes and has the command committed. `commit` fails if the outcome is not known. The call blocks.
+    pub(crate) fn run(
+        self,
+        commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
+    ) -> Result<(), String> {
+        let versions = match self.purpose.needs_cut() {
+            true => {
+                let (versions, pause) = self.cutter.cut(STABLE_TIMEOUT).map_err(|error| match error {
+                    CutError::NotServed => NOT_SERVED.to_owned(),
+                    CutError::NotStable => format!("the present state cannot be kept, because {error}"),
+                })?;
+                tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
+                versions
+            }
+            false => self
+                .volumes
+                .iter()
+                .map(|&(_, generation)| Version::new(Generation(generation), 0))
+                .collect(),
+        };
+        let part = |((volume, _), version): ((Named, u32), &Version)| Part {
+            volume,
+            version: Point(version.0),
+        };
+        let command = SnapshotCommand::Cut {
+            purpose: self.purpose,
+            parts: self.volumes.into_iter().zip(&versions).map(part).collect(),
+            time: crate::clock::now(),
+            random: random(),
+        };
+        commit(Command::Snapshots(command))?.map_err(|refused| {
+            self.cutter.withdraw(&versions);
+            match refused {
+                Refused::Overtaken { .. } => NOT_SERVED.to_owned(),
+                refused => refused.to_string(),
+            }
+        })
+    }
+}
