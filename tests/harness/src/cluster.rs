@@ -194,6 +194,12 @@ impl Cluster {
         )?)
     }
 
+    /// Runs a command with `--json`, which has to succeed once the `awaited` refusal is over. Returns its output.
+    #[track_caller]
+    pub fn run_after(&self, node: usize, arguments: &[&str], awaited: &str) -> String {
+        crate::refusal::when_accepted(&mut self.command(node, arguments), &[awaited]).unwrap()
+    }
+
     /// Runs a command that has to fail. Returns its error.
     pub fn fails(&self, node: usize, arguments: &[&str]) -> String {
         stderr(&mut self.command(node, arguments))
@@ -316,9 +322,7 @@ impl Cluster {
 
     /// Removes a disk of a dead node, as soon as the cluster knows that the node is dead.
     pub fn remove_disk(&self, disk: &str) {
-        wait_slowly(TIMEOUT, "the disk of the lost node can be removed", || {
-            self.try_run(1, &["disk", "remove", disk]).ok()
-        });
+        self.run_after(1, &["disk", "remove", disk], "it is not known whether");
     }
 
     /// The command that runs a node, with its log.
@@ -391,9 +395,8 @@ impl Cluster {
         let mut command = self.daemon(node, &program_path());
         command
             .args(["run", "--dir", &self.home(node)])
-            .stdin(Stdio::null())
             .stdout(Stdio::null());
-        self.nodes[node - 1] = Some(Owned::new(command.spawn().unwrap()));
+        self.nodes[node - 1] = Some(Owned::server(&mut command));
     }
 
     /// The process of a running node.

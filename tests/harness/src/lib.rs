@@ -17,6 +17,8 @@ pub mod net;
 mod node;
 mod process;
 mod program;
+mod refusal;
+mod session;
 mod vms;
 mod wait;
 
@@ -31,5 +33,6 @@ pub use process::{Owned, run};
 pub use program::{
     Place, bench, each, fails, install, output, program, program_path, runs, runs_in, stamps, stdout, words,
 };
+pub use refusal::{is_temporary, when_accepted};
 pub use rustix::process::Signal;
 pub use wait::{retry, wait, wait_until, wait_within};

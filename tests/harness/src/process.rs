@@ -19,12 +19,17 @@ impl Owned {
         Owned(child)
     }
 
-    /// Starts a program. Also returns the lines that it prints.
+    /// Starts a server, which gets its own share of the CPU.
+    pub fn server(command: &mut Command) -> Self {
+        let child = crate::session::spawn(command.stdin(Stdio::null()));
+        Owned(child.unwrap_or_else(|error| panic!("{command:?} cannot be started: {error}")))
+    }
+
+    /// The same. Also returns the lines that it prints.
     pub fn spawn(command: &mut Command) -> (Self, impl Iterator<Item = String> + use<>) {
-        let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let mut child = child.unwrap_or_else(|error| panic!("{command:?} cannot be started: {error}"));
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        (Owned(child), lines.map_while(Result::ok))
+        let mut server = Owned::server(command.stdout(Stdio::piped()));
+        let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
+        (server, lines.map_while(Result::ok))
     }
 
     /// Starts a node, and waits until it says that it is ready.
@@ -96,9 +101,9 @@ impl Drop for Owned {
 
 /// Runs a short command. If it fails, the error has its output.
 pub fn run(command: &mut Command) -> Result<Output> {
-    let output = command
-        .output()
-        .with_context(|| format!("{command:?} cannot be started (`cargo xtask test` installs the tools)"))?;
+    let output = command.output().with_context(|| {
+        format!("{command:?} cannot be started (`cargo xtask test --ci` installs the tools)")
+    })?;
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();
         bail!(

@@ -7,8 +7,8 @@ use std::process::Stdio;
 
 use unibody_vmm_adapter::{Process, find, guest};
 
-use crate::cluster::{Cluster, Plan, TIMEOUT};
-use crate::wait::{wait, wait_within};
+use crate::cluster::{Cluster, Plan};
+use crate::wait::wait;
 
 impl Cluster {
     /// Starts nodes on loopback that each have a disk, offer `memory` to VMs, and accept faults.
@@ -32,14 +32,8 @@ impl Cluster {
     /// # Errors
     /// The VM does not start. The message says why.
     pub fn start_vm(&self, node: usize, name: &str) -> Result<(), String> {
-        wait_within(TIMEOUT, "the node says whether it can run the VM", || {
-            let outcome = self.try_run(node, &["vm", "start", name, "--on", &format!("n{node}")]);
-            let outcome = outcome.map(drop).map_err(|error| error.to_string());
-            (!outcome
-                .as_ref()
-                .is_err_and(|error| error.contains("has not answered whether")))
-            .then_some(outcome)
-        })
+        let mut start = self.command(node, &["vm", "start", name, "--on", &format!("n{node}")]);
+        crate::refusal::when_accepted(&mut start, &[]).map(drop)
     }
 
     /// Opens a VM's console through a node, waits for a text, and exits with Ctrl-].

@@ -7,7 +7,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use unibody_harness::{Owned, Place, Signal, core_flag, free_address, program, retry, stdout, words};
+use unibody_harness::{
+    Owned, Place, Signal, core_flag, free_address, is_temporary, program, retry, stdout, words,
+};
+
+/// Refusals that the test's own failures cause for a while, beside late nodes and missing majorities.
+const AFTER_FAILURES: &[&str] = &["\"undecided\"", "no node answers at", "try again", "Try again"];
 
 /// The time for anything that has to happen. It is longer than the longest wait of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(180);
@@ -197,11 +202,25 @@ impl Site {
             .unwrap_or_else(|error| panic!("`{line}` has printed no JSON ({error}): {out}")))
     }
 
-    /// Repeats a command until it is accepted.
-    pub(super) fn insist(&self, line: &str) {
-        self.note(format!("    {line}"));
-        retry(TIMEOUT, Duration::from_millis(500), || self.run(line))
-            .unwrap_or_else(|error| panic!("`{line}` is still refused: {error}"));
+    /// Runs a command that has to work sooner or later. Returns whether it has.
+    pub(super) fn attempt(&self, line: &str, awaited: &[&str]) -> bool {
+        let Err(error) = self.ask(line) else {
+            return true;
+        };
+        let output = fs::read_to_string(self.path("stdout")).unwrap();
+        assert!(
+            is_temporary(&output, &[AFTER_FAILURES, awaited].concat()),
+            "`{line}` is refused: {error}"
+        );
+        false
+    }
+
+    /// Repeats such a command until it is accepted.
+    pub(super) fn require(&self, line: &str) {
+        retry(TIMEOUT, Duration::from_millis(500), || {
+            self.attempt(line, &[]).then_some(()).ok_or(())
+        })
+        .unwrap_or_else(|()| panic!("`{line}` is still refused"));
     }
 
     /// Formats a disk for a node.
@@ -265,9 +284,7 @@ impl Site {
         let is_witness = self.disks_of(name).is_empty();
         if !self.shape.is_alone {
             let how = self.servers().first().map_or("init", |other| {
-                let token = retry(TIMEOUT, Duration::from_secs(1), || {
-                    self.run(&format!("node token --dir {other}"))
-                });
+                let token = self.run(&format!("node token --dir {other}"));
                 fs::write(self.path("token"), token.unwrap()).unwrap();
                 "join token"
             });
@@ -279,7 +296,10 @@ impl Site {
             let (dir, address) = (self.path(name), free_address());
             let line =
                 format!("node {how} --setup-only --dir {dir} --name {name} --listen {address} {flags}");
-            retry(TIMEOUT, Duration::from_secs(1), || self.ask(&line)).unwrap();
+            // A disk that is an older copy fails the first run, which sets the node up all the same.
+            if !self.attempt(&line, &["an older copy of itself"]) {
+                self.require(&line);
+            }
         }
         self.nodes.push(Node {
             name: name.into(),
@@ -314,12 +334,8 @@ impl Site {
             .create(true)
             .append(true)
             .open(self.path(&format!("{name}.log")));
-        let child = self
-            .command(&line)
-            .stdout(Stdio::null())
-            .stderr(log.unwrap())
-            .spawn();
-        self.node(name).process = Some(Owned::new(child.unwrap()));
+        let server = Owned::server(self.command(&line).stdout(Stdio::null()).stderr(log.unwrap()));
+        self.node(name).process = Some(server);
     }
 
     /// Sends a signal. After one that ends the node, it waits for that.

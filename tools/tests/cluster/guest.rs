@@ -114,11 +114,11 @@ fn a_coded_file_system_passes_its_check_after_two_nodes_were_destroyed() {
     }
     let mut cluster = Plan::with(&[]).start(5, 5);
     cluster.join(6, true);
-    wait_until("the volume is created", || {
-        cluster
-            .try_run(1, &words("volume create v --size 256M --code 4+2 --cold-after 1"))
-            .is_ok()
-    });
+    cluster.run_after(
+        1,
+        &words("volume create v --size 256M --code 4+2 --cold-after 1"),
+        "failure domains",
+    );
     cluster.attach(2, "v");
     let workdir = tempfile::tempdir().unwrap();
     let mut guest = start(&cluster, workdir.path());

@@ -32,13 +32,23 @@ fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
 
 /// A cluster that serves one mirrored volume.
 fn begin(nodes: usize, disks: usize) -> Option<Cluster> {
-    let cluster = Plan::on(Net::new(nodes + 1)?).start(nodes, disks);
-    cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
-    cluster.wait_until_healthy();
-    Some(cluster)
+    Some(with_volume(Plan::on(Net::new(nodes + 1)?).start(nodes, disks)))
 }
 
-/// The same, to be shared with a [`Load`].
+fn with_volume(cluster: Cluster) -> Cluster {
+    cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
+    cluster.wait_until_healthy();
+    cluster
+}
+
+/// A shared cluster that needs no root, for tests that cut no link.
+fn begin_on_loopback(nodes: usize, disks: usize) -> Arc<Mutex<Cluster>> {
+    Arc::new(Mutex::new(with_volume(
+        Plan::with(&["--out-after", "3600"]).start(nodes, disks),
+    )))
+}
+
+/// One in network namespaces, to be shared with a [`Load`].
 fn begin_shared(nodes: usize, disks: usize) -> Option<Arc<Mutex<Cluster>>> {
     Some(Arc::new(Mutex::new(begin(nodes, disks)?)))
 }
@@ -58,16 +68,18 @@ fn pause(seconds: f64) {
 
 #[test]
 fn nodes_are_killed_at_random_under_load() {
-    let Some(cluster) = begin_shared(3, 3) else {
-        return;
-    };
+    let cluster = begin_on_loopback(3, 3);
     let seconds = std::env::var("UNIBODY_DRILL_SECONDS")
         .ok()
         .and_then(|text| text.parse().ok());
     let over = Instant::now() + Duration::from_secs(seconds.unwrap_or(25));
     let load = Load::start(&cluster);
     load.answers(1000);
-    let mut random = std::process::id() as usize;
+    let mut random = match std::env::var("UNIBODY_DRILL_SEED").as_deref() {
+        Ok("any") => std::process::id() as usize,
+        seed => seed.map_or(1, |seed| seed.parse().unwrap()),
+    };
+    println!("UNIBODY_DRILL_SEED={random}");
     while Instant::now() < over {
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -171,9 +183,7 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
 
 #[test]
 fn all_nodes_are_killed_at_once() {
-    let Some(cluster) = begin_shared(3, 3) else {
-        return;
-    };
+    let cluster = begin_on_loopback(3, 3);
     let load = Load::start(&cluster);
     for _ in 0..2 {
         load.answers(2000);
@@ -216,9 +226,7 @@ fn reads_and_writes_continue_without_a_majority() {
 
 #[test]
 fn a_node_is_replaced_by_one_with_empty_disks() {
-    let Some(cluster) = begin_shared(3, 3) else {
-        return;
-    };
+    let cluster = begin_on_loopback(3, 3);
     let load = Load::start(&cluster);
     load.answers(1000);
     {

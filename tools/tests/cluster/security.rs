@@ -175,11 +175,9 @@ fn a_lost_machine_is_locked_out_before_it_is_drained() {
     let (lock_out, old) = (words("node remove n2 --lock-out"), cluster.token(&["--api"]));
     cluster.refuses(1, &lock_out, "still answers");
     cluster.kill(2);
-    wait_until("n2 is locked out", || {
-        cluster
-            .try_run(1, &lock_out)
-            .is_ok_and(|said| said.contains("not removed yet"))
-    });
+    let said: serde_json::Value =
+        serde_json::from_str(&cluster.run_after(1, &lock_out, "still answers")).unwrap();
+    assert_eq!(said["removed"], false);
     cluster.launch(2);
     wait_until("n2 is refused", || {
         cluster.log(2).contains("accepts neither the key nor the secret")

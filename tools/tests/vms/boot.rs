@@ -147,9 +147,7 @@ fn the_bios_boots_a_cdrom_unless_the_disk_has_a_system() {
     let is_served =
         |drive| std::os::unix::net::UnixStream::connect(cluster.runtime(2).cdrom_socket("a", drive)).is_ok();
     assert_eq!([0, 1].map(is_served), [false, true]);
-    crate::vms::common::wait("the volume is deleted", || {
-        cluster.try_run(1, &["volume", "delete", "a.iso1"]).ok()
-    });
+    cluster.run_after(1, &["volume", "delete", "a.iso1"], "is in use");
     // It moves with one empty drive, and one whose worker runs on the target.
     cluster.move_vm("a", 1);
     cluster.move_vm("a", 2);

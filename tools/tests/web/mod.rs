@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use unibody_harness::{Owned, Place, each, program, program_path, wait_within};
 
-/// Runs `control/web/tests`. `cargo xtask test` has installed their tools.
+/// Runs `control/web/tests`. `cargo xtask test --ci` has installed their tools.
 #[test]
 fn the_page_works_in_chromium() {
     let mut npm = Command::new("npm");

@@ -106,9 +106,9 @@ pub(super) fn set_disk_class(w: &mut World) -> Outcome {
         identity(w, &disk),
         text(&named(&w.status["disks"], &disk.path)["class"]),
     );
-    w.site.insist(&format!("disk set {id} --class nvme"));
+    w.site.require(&format!("disk set {id} --class nvme"));
     meanwhile(w);
-    w.site.insist(&format!("disk set {id} --class {class}"));
+    w.site.require(&format!("disk set {id} --class {class}"));
     Ok(())
 }
 
@@ -124,7 +124,7 @@ pub(super) fn replace(w: &mut World, disk: &Disk, id: &str, flag: &str) {
         let new = w.site.format(&disk.node, class);
         return w
             .site
-            .insist(&format!("disk replace {} {} {flag}", disk.path, new.spec));
+            .require(&format!("disk replace {} {} {flag}", disk.path, new.spec));
     }
     add(w, &disk.node, class);
     w.order(&format!("disk remove {id} {flag}"), |status| {

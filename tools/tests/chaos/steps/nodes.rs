@@ -82,20 +82,20 @@ pub(super) fn freeze(w: &mut World) -> Outcome {
 
 pub(super) fn maintenance(w: &mut World) -> Outcome {
     let node = any_server(w);
-    w.site.insist(&format!("node maintenance {node} --wait"));
+    w.site.require(&format!("node maintenance {node} --wait"));
     w.heal();
     w.site.signal(&node, Signal::TERM);
     meanwhile(w);
     w.site.start(&node);
-    w.site.insist(&format!("node maintenance {node} --off"));
+    w.site.require(&format!("node maintenance {node} --off"));
     Ok(())
 }
 
 pub(super) fn drain_and_keep(w: &mut World) -> Outcome {
     let node = any_server(w);
-    w.site.insist(&format!("node drain {node}"));
+    w.site.require(&format!("node drain {node}"));
     meanwhile(w);
-    w.site.insist(&format!("node drain {node} --off"));
+    w.site.require(&format!("node drain {node} --off"));
     Ok(())
 }
 
@@ -106,14 +106,14 @@ pub(super) fn remove(w: &mut World, name: &str) {
     w.site.disks.retain(|disk| disk.node != name);
     let line = format!("node remove {name}");
     w.until_with_room(&line, |w| {
-        named(&w.status["nodes"], name).is_null() || w.site.ask(&line).is_ok()
+        named(&w.status["nodes"], name).is_null() || w.site.attempt(&line, &["be removed"])
     });
 }
 
 pub(super) fn replace_node(w: &mut World) -> Outcome {
     let node = any_server(w);
     w.site.add_server();
-    w.site.insist(&format!("node drain {node}"));
+    w.site.require(&format!("node drain {node}"));
     meanwhile(w);
     w.until_with_room("the node is drained", |w| {
         each(&w.status["disks"]).all(|disk| disk["node"] != node || disk["replicas"] == 0)

@@ -256,7 +256,9 @@ pub(super) fn one_copy(w: &mut World) -> Outcome {
     let outcome = w.site.ask(&format!("volume set {name} --mirror 1"));
     linger(w);
     let line = format!("volume set {name} --mirror 2");
-    w.until_with_room(&line, |w| !w.names().contains(&name) || w.site.ask(&line).is_ok());
+    w.until_with_room(&line, |w| {
+        !w.names().contains(&name) || w.site.attempt(&line, &["% full", "not enough space"])
+    });
     outcome.map(drop)
 }
 

@@ -35,9 +35,7 @@ fn an_operator_uploads_images_and_exports_the_same_bytes() {
         user.run(&format!("volume create v --from {from}"));
         user.compare("v", original);
         assert_eq!(user.volumes(), ["v"]);
-        wait("the volume is deleted", || {
-            cluster.try_run(1, &["volume", "delete", "v"]).ok()
-        });
+        cluster.run_after(1, &["volume", "delete", "v"], "is in use");
     }
 
     let mut piped = user.command("image create disc --from - --format raw");

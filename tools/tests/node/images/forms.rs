@@ -51,7 +51,10 @@ impl Scene {
         let content = done.status.success().then(|| {
             let content = run(&["volume", "export", "v", "-"]).stdout;
             self.node.wait("the export has ended", |_| {
-                run(&["volume", "delete", "v"]).status.success()
+                let output = run(&["volume", "delete", "v"]);
+                let is_in_use = String::from_utf8_lossy(&output.stderr).contains("is in use");
+                assert!(output.status.success() || is_in_use, "{output:?}");
+                !is_in_use
             });
             content
         });
