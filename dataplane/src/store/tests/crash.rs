@@ -507,11 +507,12 @@ fn planted_bugs_are_found() {
     ];
     for &bug in Bug::STORE.iter().filter(alone).chain(&carried) {
         let base = if carried.contains(&bug) { UPGRADED } else { 0 };
-        // The search for a rare bug begins at its known seed.
+        // The search for a rare bug begins at its known seed. The first seed finds the others.
         let known = match bug {
             Bug::ReuseEarly => 656,
             Bug::ReleasedBeforeHomeFlushed => 74,
-            Bug::TailPassesCarried => 37,
+            Bug::TailPassesCarried => 741,
+            Bug::CleanMarkRace => 14,
             Bug::CarriedUnchecked => 40,
             _ => 0,
         };
