@@ -6,17 +6,19 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::step::{cargo, run, source, target};
+use crate::step::{cargo, cargo_tool, run, source, target};
 
 /// The commits of the releases from which a cluster can be upgraded.
-const RELEASES: &[&str] = &["548359f", "382bbf0"];
+const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605"];
+
+/// The version of the test runner that is installed if the machine has none.
+const NEXTEST: &str = "0.9.132";
 
 /// The oldest version of Node that runs the checks of the page.
 const NODE: u32 = 20;
 
 /// Debian packages the tests use, and the program or file that shows that they are there.
 const PACKAGES: &[(&str, &str)] = &[
-    ("gcc", "/usr/bin/gcc"),
     ("qemu-system-x86", "/usr/bin/qemu-system-x86_64"),
     ("qemu-utils", "/usr/bin/qemu-img"),
     ("libnbd-bin", "/usr/bin/nbdcopy"),
@@ -150,7 +152,7 @@ pub(crate) fn path_with_node() -> Result<OsString> {
 pub(crate) fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
     let prefix = std::env::current_exe()
         .ok()?
-        .with_file_name(format!("{name}.prefix"));
+        .with_file_name(format!("{program}.prefix"));
     let program = prefix.join("bin").join(program);
     if !program.exists() {
         let create = [
@@ -170,6 +172,20 @@ pub(crate) fn prebuilt(name: &str, program: &str) -> Option<PathBuf> {
             .ok()?;
     }
     works(program.to_str()?, "--version").then_some(program)
+}
+
+/// A command of the test runner. If that is missing, it is fetched from conda-forge, or else compiled.
+pub(crate) fn nextest(arguments: &str) -> Result<Command> {
+    let arguments = format!("nextest {arguments}");
+    if !works("cargo-nextest", "--version") {
+        if let Some(program) = prebuilt(&format!("cargo-nextest={NEXTEST}"), "cargo-nextest") {
+            return Ok(cargo_tool(program, &arguments));
+        }
+        // Unoptimised, it builds in a fraction of the time.
+        let install = format!("install --locked --debug cargo-nextest@{NEXTEST}");
+        run(cargo(&install).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    }
+    Ok(cargo(&arguments))
 }
 
 /// Builds the image of the Debian tests.

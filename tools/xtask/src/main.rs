@@ -1,46 +1,43 @@
-//! Project automation. `cargo xtask test` is everything CI runs, and installs what it needs for that.
+//! Project automation. `cargo xtask test` runs a tier of the checks, and installs what that needs.
 //! `docs/developing/testing.md` describes its flags. `cargo xtask deb` builds the Debian package.
 
 mod install;
+mod report;
 mod select;
 mod step;
+mod tiers;
 
+use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Result, bail};
 use install::{prebuilt, works};
+use report::Report;
 use step::{cargo, output, run, source, step, target};
+use tiers::Tier;
 use xtask::deb;
 
 /// Any other selection of packages or features would compile the dependencies again.
 const ALL: &str = "--workspace --all-features";
-/// Number of tests in each list of the slowest.
-const SLOWEST: usize = 15;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
-enum Amount {
-    Quick,
-    Normal,
-    Full,
-    Soak,
-}
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let result = match arguments[..] {
-        ["test"] => test(Amount::Normal),
-        ["test", "--quick"] => test(Amount::Quick),
-        ["test", "--full"] => test(Amount::Full),
-        ["test", "--soak"] => test(Amount::Soak),
+        ["test"] => test(Tier::Basic),
+        ["test", "--ci"] => test(Tier::Ci),
+        ["test", "--rest"] => test(Tier::Rest),
+        ["test", "--quick"] => test(Tier::Quick),
+        ["test", "--full"] => test(Tier::Full),
+        ["test", "--soak"] => test(Tier::Soak),
         ["test", "--nested"] => nested(),
         ["deb"] => package(None),
         ["deb", "--program", program] => package(Some(program)),
         _ => {
             eprintln!(
-                "use: cargo xtask test [--quick | --full | --soak | --nested]\n     cargo xtask deb [--program PATH]"
+                "use: cargo xtask test [--quick | --ci | --rest | --full | --soak | --nested]\n     cargo xtask deb [--program PATH]"
             );
             return ExitCode::from(2);
         }
@@ -71,54 +68,80 @@ fn package(program: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-fn test(amount: Amount) -> Result<()> {
+/// Variables for the tests.
+type Environment = Vec<(&'static str, OsString)>;
+
+fn test(tier: Tier) -> Result<()> {
     std::env::set_current_dir(source())?;
-    // These are the only packages that the compilation needs.
     install::npm()?;
-    if !works("gcc", "--version") {
-        install::packages()?;
-    }
-    let mut nextest = cargo(&format!(
-        "nextest run {ALL} --no-fail-fast --no-tests=fail --failure-output=immediate-final"
-    ));
-    std::thread::scope(|scope| {
-        let prepared = scope.spawn(|| prepare(amount, &mut nextest));
-        compile(amount).and(prepared.join().expect("the preparation should not panic"))
+    let mut environment = std::thread::scope(|scope| {
+        let prepared = scope.spawn(|| prepare(tier));
+        compile(tier).and(prepared.join().expect("the preparation should not panic"))
     })?;
-    let usual = format!("not ({})", select::filter(select::FULL_ONLY));
-    match amount {
-        Amount::Quick => nextest.env("UNIBODY_SEEDS", "100").args([
-            "--profile",
-            "quick",
-            "-E",
-            &format!("{usual} & ({})", affected()),
-        ]),
-        Amount::Normal => nextest.args(["-E", &usual]),
-        Amount::Full => nextest.env("UNIBODY_FULL", "1"),
-        Amount::Soak => nextest
-            .envs([("UNIBODY_FULL", "1"), ("UNIBODY_SEEDS", "50000")])
-            .env(
-                "UNIBODY_CHAOS",
-                std::env::var("UNIBODY_CHAOS").unwrap_or("minutes=180".into()),
-            )
-            .args(["--profile", "soak"]),
+    let defaults: &[_] = match tier {
+        Tier::Basic => &[("UNIBODY_SEEDS", "50")],
+        Tier::Quick => &[("UNIBODY_SEEDS", "100")],
+        Tier::Rest | Tier::Ci => &[],
+        Tier::Full => &[("UNIBODY_FULL", "1")],
+        Tier::Soak => &[
+            ("UNIBODY_FULL", "1"),
+            ("UNIBODY_SEEDS", "50000"),
+            ("UNIBODY_CHAOS", "minutes=180"),
+            ("UNIBODY_DRILL_SEED", "any"),
+        ],
     };
-    let times = target().join("test-times");
-    fs::write(&times, "")?;
-    // The reason of a failure is the end of the output, since logs of CI get cut.
-    step("tests", || run(nextest.env("UNIBODY_TIMES", &times)))?;
-    print_slowest(&times)
+    environment.extend(
+        defaults
+            .iter()
+            .map(|&(name, value)| (name, std::env::var_os(name).unwrap_or(value.into()))),
+    );
+    run_phases(tier, &environment)
 }
 
-/// Gets what the tests need besides their programs, and tells `nextest` where it is.
-fn prepare(amount: Amount, nextest: &mut Command) -> Result<()> {
+/// Runs all phases, also after a failure.
+fn run_phases(tier: Tier, environment: &Environment) -> Result<()> {
+    let selected = match tier {
+        Tier::Quick => format!("{} & {}", tier.filter(), affected()),
+        _ => tier.filter(),
+    };
+    let profile = if tier == Tier::Soak { "soak" } else { "default" };
+    let (junit, times) = (
+        format!("target/nextest/{profile}/junit.xml"),
+        target().join("test-times"),
+    );
+    fs::write(&times, "")?;
+    let (mut report, mut outcome) = (Report::default(), Ok(()));
+    for (phase, filter, at_once) in tiers::phases(std::thread::available_parallelism()?.get()) {
+        let mut nextest = install::nextest(&format!(
+            "run {ALL} {} --cargo-quiet --profile {profile} -j {at_once} --no-fail-fast --no-tests=pass",
+            tier.targets()
+        ))?;
+        nextest.args(["-E", &format!("{selected} & {filter}")]);
+        nextest.envs(environment.clone()).env("UNIBODY_TIMES", &times);
+        fs::remove_file(&junit).ok();
+        outcome = outcome.and(step(phase, || run(&mut nextest)));
+        // There is none if no test has begun.
+        if let Ok(text) = fs::read_to_string(&junit) {
+            report.add(&text)?;
+        }
+    }
+    report::print_slowest(&times)?;
+    report.finish(tier > Tier::Quick).and(outcome)
+}
+
+/// Gets what the tests need besides their programs.
+fn prepare(tier: Tier) -> Result<Environment> {
+    let mut environment = Environment::new();
+    if tier == Tier::Basic {
+        return Ok(environment);
+    }
     step("packages, beside the compilation", || {
-        nextest.envs(prebuilt("minio-server", "minio").map(|minio| ("UNIBODY_MINIO", minio)));
+        environment.extend(prebuilt("minio-server", "minio").map(|minio| ("UNIBODY_MINIO", minio.into())));
         install::packages()
     })?;
     step("types and lints of the page, beside the compilation", || {
         let path = install::path_with_node()?;
-        nextest.env("PATH", &path);
+        environment.push(("PATH", path.clone()));
         let npm = |arguments: &str| {
             run(Command::new("npm")
                 .args(arguments.split(' '))
@@ -128,40 +151,43 @@ fn prepare(amount: Amount, nextest: &mut Command) -> Result<()> {
         npm("ci --ignore-scripts --no-audit --no-fund --prefer-offline")
             .and_then(|()| npm("run --silent check"))
     })?;
-    if amount >= Amount::Full {
+    if tier >= Tier::Full {
         step("Debian image, beside the compilation", install::debian_image)?;
-        nextest.env(
+        environment.push((
             "UNIBODY_RELEASES",
             step("releases, beside the compilation", install::releases)?,
-        );
+        ));
     }
-    Ok(())
+    Ok(environment)
 }
 
 /// Checks the source, and compiles the tests.
-fn compile(amount: Amount) -> Result<()> {
-    step("format", || run(&mut cargo("fmt --all --check")))?;
-    step("lints", || {
-        run(&mut cargo(&format!(
-            "clippy {ALL} --all-targets --quiet -- --deny warnings"
-        )))
-    })?;
-    if amount > Amount::Quick {
+fn compile(tier: Tier) -> Result<()> {
+    if tier > Tier::Basic {
+        step("format", || run(&mut cargo("fmt --all --check")))?;
+        step("lints", || {
+            run(&mut cargo(&format!(
+                "clippy {ALL} --all-targets --quiet -- --deny warnings"
+            )))
+        })?;
+    }
+    if tier > Tier::Quick {
         step("licences and sources", dependencies)?;
     }
-    if amount >= Amount::Full {
+    if tier >= Tier::Full {
         step("documentation", || {
             run(cargo(&format!("doc {ALL} --no-deps --quiet")).env("RUSTDOCFLAGS", "--deny warnings"))
         })?;
     }
     step("compilation", || {
-        if !works("cargo-nextest", "--version") {
-            run(&mut cargo("install --locked --quiet cargo-nextest"))?;
+        let targets = tier.targets();
+        run(&mut install::nextest(&format!("run {ALL} {targets} --no-run"))?)?;
+        if tier == Tier::Basic {
+            return Ok(());
         }
-        run(&mut cargo(&format!("nextest run {ALL} --no-run --cargo-quiet")))?;
-        let list = output(&mut cargo(&format!(
-            "nextest list {ALL} --run-ignored all --message-format oneline"
-        )))?;
+        let list = output(&mut install::nextest(&format!(
+            "list {ALL} {targets} --run-ignored all --message-format oneline"
+        ))?)?;
         select::check(&list, &fs::read_to_string(".config/nextest.toml")?)
     })
 }
@@ -180,28 +206,6 @@ fn affected() -> String {
     selectors.map_or("all()".into(), |some| select::filter(&some))
 }
 
-/// Prints the tests that took longest, and those that took most CPU time, from the lines of `.config/run-test.sh`.
-fn print_slowest(times: &Path) -> Result<()> {
-    let text = fs::read_to_string(times)?;
-    let parse = |line| {
-        let [wall, user, system, test] = str::splitn(line, 4, ' ').collect::<Vec<_>>().try_into().ok()?;
-        let seconds = |text: &str| text.parse::<f64>().ok();
-        Some(([seconds(wall)?, seconds(user)? + seconds(system)?], test))
-    };
-    let mut tests: Vec<_> = text.lines().filter_map(parse).collect();
-    for (column, title) in ["the longest tests", "the tests with the most CPU time"]
-        .iter()
-        .enumerate()
-    {
-        tests.sort_by(|(a, _), (b, _)| b[column].total_cmp(&a[column]));
-        println!("\n wall s   CPU s  {title}");
-        for ([wall, cpu], test) in tests.iter().take(SLOWEST) {
-            println!("{wall:7.0} {cpu:7.0}  {test}");
-        }
-    }
-    Ok(())
-}
-
 /// Runs a Debian under Cloud Hypervisor, in an emulated machine that has KVM.
 fn nested() -> Result<()> {
     if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() {
@@ -211,9 +215,9 @@ fn nested() -> Result<()> {
     }
     step("packages", install::packages)?;
     step("Debian under Cloud Hypervisor", || {
-        run(&mut cargo(
-            "only nested:: --run-ignored only --no-capture --profile soak",
-        ))
+        run(&mut install::nextest(&format!(
+            "run {ALL} nested:: --run-ignored only --no-capture --profile soak"
+        ))?)
     })
 }
 

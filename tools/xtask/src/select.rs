@@ -7,19 +7,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::step::output;
-
-/// The tests that only `--full` runs.
-pub(crate) const FULL_ONLY: &[&str] = &[
-    "unibody-tools::program cluster::coded::a_guest_moves",
-    "unibody-tools::program cluster::guest::a_coded",
-    "unibody-tools::program cluster::moves::",
-    "unibody-tools::program cluster::upgrade::",
-    "unibody-tools::program debian::",
-    "unibody-tools::program node::coded::more_is_written",
-    "unibody-tools::program vms::balance::",
-    "unibody-tools::program vms::boot::the_debian_installer",
-    "unibody-tools::program web::alerts::a_node_without",
-];
+use crate::tiers::LISTS;
 
 const TREE: &[&str] = &["unibody-tests::docs"];
 const COMMANDS: &[&str] = &[
@@ -136,13 +124,16 @@ pub(crate) fn filter<'a>(selectors: impl IntoIterator<Item = &'a &'a str>) -> St
         Some((binary, test)) => format!("(binary_id(={binary}) & test(/^{test}/))"),
         None => format!("binary_id(#{selector}*)"),
     };
-    selectors.into_iter().map(term).collect::<Vec<_>>().join(" | ")
+    format!(
+        "({})",
+        Vec::from_iter(selectors.into_iter().map(term)).join(" | ")
+    )
 }
 
-/// Checks that each selector here, and each `test(...)` in nextest's `config`, matches one of the tests in `list`.
+/// Checks that each selector here and in the tiers, and each `test(...)` in nextest's `config`, matches one of the tests in `list`.
 pub(crate) fn check(list: &str, config: &str) -> Result<()> {
     let rows = AFFECTED.iter().flat_map(|(_, groups)| groups.concat());
-    let selectors = rows.chain([TREE, FULL_ONLY].concat());
+    let selectors = rows.chain(TREE.iter().copied()).chain(LISTS.concat());
     let mut dead: BTreeSet<_> = selectors
         .filter(|selector| !list.lines().any(|line| line.starts_with(selector)))
         .collect();
@@ -158,7 +149,7 @@ pub(crate) fn check(list: &str, config: &str) -> Result<()> {
     }
     ensure!(
         dead.is_empty(),
-        "these filters in tools/xtask/src/select.rs or .config/nextest.toml match no test: {dead:?}"
+        "these filters in tools/xtask/src or .config/nextest.toml match no test: {dead:?}"
     );
     Ok(())
 }
@@ -210,7 +201,8 @@ mod tests {
     fn a_filter_that_matches_no_test_is_an_error() {
         let rows = AFFECTED.iter().flat_map(|(_, groups)| groups.concat());
         let list = rows
-            .chain([TREE, FULL_ONLY].concat())
+            .chain(TREE.iter().copied())
+            .chain(LISTS.concat())
             .collect::<Vec<_>>()
             .join("\n");
         check(&list, "test(/^node::/) | test(seeds_that)").unwrap();

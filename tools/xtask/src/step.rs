@@ -87,7 +87,12 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 
 /// A command of cargo, with arguments that are separated by spaces.
 pub(crate) fn cargo(arguments: &str) -> Command {
-    let mut command = Command::new("cargo");
+    cargo_tool("cargo".into(), arguments)
+}
+
+/// The same for a program that runs cargo.
+pub(crate) fn cargo_tool(program: PathBuf, arguments: &str) -> Command {
+    let mut command = Command::new(program);
     command.args(arguments.split(' ')).env("UNIBODY_NEEDS_PAGE", "1");
     // `cargo run` has set these for xtask. The build script of ring watches them, so all would be built again after a plain cargo.
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
