@@ -118,7 +118,7 @@ pub(crate) fn retry_until_done(attempt: impl Fn() -> io::Result<()>) {
     while let Err(error) = attempt() {
         if STOPPING.load(Ordering::Relaxed) {
             tracing::error!(
-                "a write still fails ({error}), so the node ends as if it had crashed. No data is lost"
+                "a write still fails ({error}), so the node exits as if it had crashed. No data is lost"
             );
             std::process::exit(1);
         }

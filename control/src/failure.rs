@@ -138,7 +138,7 @@ pub(crate) fn explain(state: &State, refused: Refused) -> Failure {
         Refused::Draining(node) => {
             let node = name_of(state, *node);
             format!(
-                "node {node} is being drained: choose another, or end that with `unibody node drain {node} --off`"
+                "node {node} is being drained: choose another, or cancel that with `unibody node drain {node} --off`"
             )
         }
         Refused::Owned { volume, owner } => format!(

@@ -15,7 +15,7 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
 /// result would wait for ever, and the next start recovers as after a crash.
 pub(crate) fn spawn_or_abort(name: &str, work: impl FnOnce() + Send + 'static) {
     if let Err(error) = spawn(name, work) {
-        tracing::error!("the process ends, because it cannot start another thread: {error}");
+        tracing::error!("the process exits, because it cannot start another thread: {error}");
         std::process::abort();
     }
 }

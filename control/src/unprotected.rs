@@ -66,7 +66,7 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
             let names = some_of(lacking.map(|(_, node)| &node.name)).unwrap_or("all servers".into());
             format!("the tunnels of guests are not encrypted yet: that needs wireguard-tools and the kernel's module on {names}")
         }),
-        networks(true, false).map(|names| format!("guests can pose as each other in {names}: run `unibody network edit NAME --strict on`")),
+        networks(true, false).map(|names| format!("guests can impersonate each other in {names}: run `unibody network edit NAME --strict on`")),
         networks(false, false).map(|names| format!("bridged networks are neither encrypted nor bound to addresses ({names}): use a VLAN for each group of guests")),
     ];
     all.into_iter().flatten().collect()

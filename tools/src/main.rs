@@ -47,11 +47,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make this machine a node, by questions: create a cluster or join one.
+    /// Set this machine up as a node interactively: create a cluster or join one.
     Setup(setup::WizardArgs),
     /// Run this node's data plane in the foreground.
     Serve(serve::ServeArgs),
-    /// Found or join a cluster, run a node of it, and list, drain and remove nodes.
+    /// Create or join a cluster, run a node of it, and list, drain and remove nodes.
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Show nodes, disks, volumes, VMs, redundancy, what is being healed and when it will be done.
@@ -85,17 +85,17 @@ enum Command {
     Task(task::TaskArgs),
     /// Add, list, reset and remove the users of the web console.
     User(user::UserArgs),
-    /// Make, list and revoke named tokens, each with a role.
+    /// Create, list and revoke named tokens, each with a role.
     Token(token::TokenArgs),
     /// Show, install and renew the certificates for browsers.
     Certificate(certificate::CertificateArgs),
-    /// Show what is wrong, and say who gets alerts by mail or webhook.
+    /// Show what is wrong, and configure who gets alerts by mail or webhook.
     Alert(alert::AlertArgs),
     /// Put load on volumes and measure, or write and verify their contents.
     Bench(bench::BenchArgs),
     /// Rehearse a failure under a verified load, and certify that nothing was lost.
     Drill(drill::DrillArgs),
-    /// Show all of it on this machine: disks, a volume, load, a failure, healing, verification.
+    /// Run a demo on this machine: disks, a volume, load, a failure, healing, verification.
     Demo(demo::DemoArgs),
     /// Write man pages, and completions for bash, zsh and fish.
     Manual(manual::ManualArgs),

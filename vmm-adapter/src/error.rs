@@ -107,7 +107,7 @@ pub enum VmmError {
     #[error("{0}")]
     Move(String),
     /// The wait for a guest was cancelled.
-    #[error("cancelled, because the VM is being ended")]
+    #[error("cancelled, because the VM is being stopped")]
     Cancelled,
     /// The VMM's process did not end after SIGKILL.
     #[error(

@@ -262,7 +262,7 @@ pub(crate) fn wait_for_release(
         }
         if Instant::now() >= deadline {
             let problem = format!(
-                "the guest did not let go of it within {} s; unmount it there and try again",
+                "the guest did not release it within {} s; unmount it there and try again",
                 timeout.seconds()
             );
             return Err(VmmError::volume(volume, problem));

@@ -14,7 +14,7 @@ use rustix::fs::{Mode, OFlags};
 /// Opens a terminal for one reader, without making it that of this process. The VMM names it, so it must belong to the VMM's
 /// `user`.
 pub(crate) fn open(path: &str, user: Option<u32>) -> io::Result<File> {
-    let foreign = || io::Error::other("that is no terminal of this VM; restart the VM");
+    let foreign = || io::Error::other("that is not a terminal of this VM; restart the VM");
     let number = path.strip_prefix("/dev/pts/").ok_or_else(foreign)?;
     number.parse::<u32>().map_err(|_| foreign())?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;

@@ -25,7 +25,7 @@ use crate::text::whole_path;
 const NOTICED: Duration = Duration::from_secs(10);
 /// A request for many clones takes this much longer than others.
 const CLONING: Duration = Duration::from_secs(900);
-const NO_NODES: &str = "--on names a node of a cluster, and this is a node by itself: leave it out";
+const NO_NODES: &str = "--on names a node of a cluster, and this is a standalone node: leave it out";
 
 /// A node by itself or a cluster. A call fails if the node does not answer or refuses; the error says what to do.
 #[derive(Clone)]
@@ -137,7 +137,7 @@ impl Target {
     pub fn check_serving(&self, serving: &Serving, needs_socket: bool) -> Result<()> {
         match self {
             Target::Alone(_) if needs_socket && serving.socket.is_none() => {
-                bail!("a node by itself needs a path for the volume's socket: add --socket PATH")
+                bail!("a standalone node needs a path for the volume's socket: add --socket PATH")
             }
             Target::Cluster(_) if *serving != Serving::default() => {
                 bail!(
@@ -224,7 +224,7 @@ impl Target {
         };
         ensure!(
             socket.exists(),
-            "{} is not on this machine: run the command where the node is that it asks",
+            "{} is not on this machine: run the command on the machine of the node that it connects to",
             socket.display()
         );
         Ok(socket)

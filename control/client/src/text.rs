@@ -54,7 +54,7 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
     String::from_utf8(bytes).map_err(|error| {
         let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = good.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("line {line} has a letter that is not UTF-8: save it as UTF-8")
+        format!("line {line} has a character that is not UTF-8: save it as UTF-8")
     })
 }
 

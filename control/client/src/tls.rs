@@ -118,7 +118,8 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
         .map_err(|_| "the key is not PEM, or has a passphrase: `openssl pkey -in FILE` converts it")?;
     CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => {
-            "the key does not belong to the first certificate: put that of the nodes before the others".into()
+            "the key does not belong to the first certificate: put the nodes' certificate before the others"
+                .into()
         }
         other => format!("the certificate or its key can not be used: {other}"),
     })

@@ -136,9 +136,9 @@ fn restart(client: &Client, caller: &Caller, node: &str) -> Result<u64> {
                 .context("its guests still wait: see `unibody status`")
         })?;
         if now.process != old {
-            return now.pause_ms.context(
-                "the new program has failed to take over, and was started anew: see the node's log",
-            );
+            return now
+                .pause_ms
+                .context("the new program has failed to take over, and was restarted: see the node's log");
         }
         if Instant::now() >= end {
             return Err(error.unwrap_or_else(|| anyhow!(now.refused.unwrap_or_default())));

@@ -57,13 +57,13 @@ impl CreateVolume {
         let name = &self.name;
         if has_image && self.read_only {
             bail!(
-                "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a node by itself: to `unibody volume attach`)"
+                "an image can not be written to a volume that refuses writes: leave out --read-only here, and give it to `unibody vm add-volume` (on a standalone node: to `unibody volume attach`)"
             );
         }
         target.check_serving(&self.serving, has_image)?;
         ensure!(
             self.near.is_none() || !target.is_alone(),
-            "--near names a node of a cluster, and this is a node by itself: leave it out"
+            "--near names a node of a cluster, and this is a standalone node: leave it out"
         );
         ensure!(
             !has_image || target.volume(name)?.is_none(),

@@ -374,7 +374,7 @@ impl Agent {
         self.context.store.flush();
         if self.volumes.has_attachments() {
             // A clean close would mark replicas as clean although their owner has not made them equal.
-            let why = "I/O did not end in time, so the node ends as if it had crashed";
+            let why = "I/O did not end in time, so the node exits as if it had crashed";
             return Err(NodeError::Wrong(why.into()));
         }
         match &self.disks.close(&self.context, end)[..] {

@@ -105,8 +105,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
 }
 
 pub(crate) fn no_majority(node: &str) -> Condition {
-    let text =
-        "Nothing can be changed or fail over. Start the nodes that are off, or mend the network between them";
+    let text = "Nothing can be changed or fail over. Start the nodes that are off, or repair the network between them";
     condition(
         "no-majority",
         Critical,
@@ -408,7 +407,7 @@ pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
                 "The web authority may not certify {}",
                 some_of(&outside).unwrap_or_default()
             ),
-            "`unibody certificate renew` draws a new one, which browsers have to trust again",
+            "`unibody certificate renew` creates a new one, which browsers have to trust again",
         ));
     }
     if let Some(own) = state

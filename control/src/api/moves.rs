@@ -83,7 +83,7 @@ pub(super) async fn move_vm(
     if let Some(open) = vm.moving() {
         let to = name_of(state, open.order.to);
         return Err(conflict(format!(
-            "VM {name} is moving to node {to}: wait, or end that with `unibody vm move {name} --cancel`"
+            "VM {name} is moving to node {to}: wait, or cancel that with `unibody vm move {name} --cancel`"
         )));
     }
     let to = target(&api, state, &name, find_optional(state, new.to.as_deref())?).await?;

@@ -121,7 +121,7 @@ pub(super) async fn edit_network(
     if let Some(on) = strict {
         if subnet.is_some() || mtu.is_some() || !exceptions.is_empty() {
             return Err(bad_request(
-                "`strict` is changed by itself: leave the other settings out",
+                "`strict` must be changed separately: leave the other settings out",
             ));
         }
         check_format(

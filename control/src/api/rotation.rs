@@ -69,7 +69,7 @@ pub(super) async fn rotate(
     let refuse = |why: Problem| {
         let done = lock_out
             .as_ref()
-            .map_or_else(String::new, |name| format!("the key of {name} has ended, but "));
+            .map_or_else(String::new, |name| format!("the key of {name} is revoked, but "));
         Err(conflict(why.reworded(format!(
             "{done}{why}, or run `unibody cluster rotate --force`"
         ))))
@@ -139,7 +139,7 @@ fn left_to_do(state: &Control, keys: &unibody_state::Keys, away: String, encrypt
         ),
         ("make these named tokens again", names(state.access.tokens.keys())),
         (
-            "check these users, and end their passwords and one-time codes with `unibody user reset`",
+            "check these users, and revoke their passwords and one-time codes with `unibody user reset`",
             names(state.access.users.keys()),
         ),
         (

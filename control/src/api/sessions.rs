@@ -224,7 +224,7 @@ pub(super) async fn who_am_i(
 pub(super) async fn log_out(State(api): State<Api>, Extension(who): Extension<Identity>) -> Done {
     let Credential::Session { id, until } = who.credential else {
         return Err(conflict(
-            "a token has no session: `unibody token remove` ends a named one",
+            "a token has no session: `unibody token remove` revokes a named one",
         ));
     };
     api.propose_no_content(change(
@@ -257,7 +257,7 @@ pub(super) async fn set_totp(
 ) -> Done {
     own(&api, &who)?;
     let step = passwords::step_of(&new.key, &new.code, now()).ok_or_else(|| {
-        bad_request("this is not the present code of the key: check the clocks of the device and of the node")
+        bad_request("this is not the current code of the key: check the clocks of the device and of the node")
     })?;
     api.propose_no_content(change(&who.user, UserChange::Totp(Some((new.key, step)))))
         .await

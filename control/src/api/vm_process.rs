@@ -183,7 +183,7 @@ pub(super) async fn kill_vm(State(api): State<Api>, Path(name): Path<String>) ->
         let killed = api.ask(&view.state, node, request(&name, VmAct::Kill)).await;
         killed.map_err(|why| {
             unavailable(why).with_consequence(&format!(
-                "VM {name} ends as soon as its node learns that it is to stop"
+                "VM {name} stops as soon as its node receives the request"
             ))
         })?;
     }

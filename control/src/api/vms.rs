@@ -102,7 +102,7 @@ pub(super) fn check_rights(
         .find(|value| !is_allowed(value))
     {
         return Err(forbidden(format!(
-            "only an admin may give a VM `{new}`, because that reaches the nodes"
+            "only an admin may give a VM `{new}`, because that gives access to the nodes"
         )));
     }
     for nic in &needs.nics {

@@ -240,7 +240,7 @@ impl NodeConfig {
     /// Refuses a configuration by which the node is not what it has joined as.
     pub(super) fn check_role(&self, dir: &Path, is_witness: bool) -> Result<(), ConfigError> {
         let why = format!(
-            "the node has joined with {is_witness}: set that again, or remove the node and let it join anew"
+            "the node has joined with {is_witness}: set that again, or remove the node and let it join again"
         );
         let path = dir.join(FILE);
         (self.witness == is_witness)

@@ -260,7 +260,7 @@ impl Fence {
         let end = match write(!exists) {
             Err(_) if exists => {
                 let end = write(true)?;
-                let text = "the nftables rules that fence VMs were missing, and the node has made them again";
+                let text = "the nftables rules that fence VMs were missing, and the node has recreated them";
                 cluster.record(EventKind::Network, &self.table, text.into());
                 end
             }

@@ -269,7 +269,7 @@ impl Provider {
         self.rules = Some((text, list()?));
         if was_deleted {
             let text = format!(
-                "the nftables rules of network {} were missing, and the node has made them again",
+                "the nftables rules of network {} were missing, and the node has recreated them",
                 self.name
             );
             round.cluster.record(EventKind::Network, &self.name, text);

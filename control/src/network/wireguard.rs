@@ -73,7 +73,7 @@ impl Carrier {
             .local
             .and_then(at)
             .or(number(&owner.node))
-            .ok_or("the node has not told its key yet")?;
+            .ok_or("the node has not published its key yet")?;
         let peers = ends
             .peers
             .iter()

@@ -23,7 +23,7 @@ pub(crate) fn invariants(state: &State) -> Result<(), Unreadable> {
 /// Sets the notice for a state that has failed the check, and logs it if it is the first.
 pub(crate) fn report(notice: &mut Option<String>, why: &dyn Display) {
     let text = format!(
-        "the control state fails its check ({why}), so its log is kept and grows; everything else continues. This is a fault of Unibody: back up your volumes and report it"
+        "the control state fails its check ({why}), so its log is kept and grows; everything else continues. This is a bug in Unibody: back up your volumes and report it"
     );
     if notice.is_none() {
         tracing::error!("{text}");

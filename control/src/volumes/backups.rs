@@ -64,7 +64,7 @@ fn due(backups: &Backups, now: u64) -> Option<&BackupSchedule> {
 pub(crate) fn warnings(backups: &Backups, now: u64) -> Vec<String> {
     let warning = |schedule: &BackupSchedule| {
         let what = match &schedule.last {
-            None => "has not ended its first run yet".into(),
+            None => "has not finished its first run yet".into(),
             Some(BackupRun { error: Some(why), .. }) => format!("has failed: {why}"),
             Some(last) if schedule.is_overdue(now) => format!(
                 "is overdue: its last run began {} hours ago. Another run may hang, or a clock is wrong",

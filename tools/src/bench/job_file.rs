@@ -119,7 +119,7 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
                 (None, _) => {
                     errors.push((
                         number,
-                        format!("{key} stands before the first section: begin with [global] or [NAME]"),
+                        format!("{key} appears before the first section: begin with [global] or [NAME]"),
                     ));
                     continue;
                 }

@@ -45,7 +45,7 @@ enum AlertCommand {
     Acknowledge {
         /// Its key in `alert list`.
         key: String,
-        /// Repeat it again.
+        /// Resume the daily repetition of a condition.
         #[arg(long)]
         off: bool,
     },
@@ -72,7 +72,7 @@ struct ReceiverArgs {
     /// The mail server: smtp://HOST:PORT or smtps://HOST:PORT.
     #[arg(long, value_name = "URL", group = "smtp")]
     server: Option<String>,
-    /// The login at the mail server, which then must have TLS.
+    /// The user name for the mail server. Requires TLS.
     #[arg(long, group = "smtp", requires = "password_file")]
     user: Option<String>,
     /// A file whose first line is the password of that login.
@@ -84,7 +84,7 @@ struct ReceiverArgs {
     /// A file whose first line is the key with which that JSON is signed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["mail", "heartbeat"])]
     secret_file: Option<PathBuf>,
-    /// Call this URL each minute, so that a service outside notices a dead cluster.
+    /// Call this URL each minute, so that an external service notices a dead cluster.
     #[arg(long, value_name = "URL", group = "channel")]
     heartbeat: Option<String>,
 }

@@ -26,7 +26,7 @@ pub(crate) struct CertificateArgs {
 
 #[derive(Subcommand)]
 enum CertificateCommand {
-    /// Show the names, ends and fingerprints of the certificates.
+    /// Show the names, expiry dates and fingerprints of the certificates.
     Show,
     /// Print the cluster's web authority as PEM, to be installed as trusted.
     Authority,
@@ -39,7 +39,7 @@ enum CertificateCommand {
     },
     /// Remove your own certificate.
     Remove,
-    /// Make a new web authority for the present nodes. Users have to install it again.
+    /// Create a new web authority for the current nodes. Users have to install it again.
     Renew,
 }
 

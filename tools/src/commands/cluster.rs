@@ -47,9 +47,9 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Replace the cluster's secret. All tokens, logins and invitations end, as do running backups and open consoles. Guests go on.
+    /// Replace the cluster's secret. All tokens, logins and invitations are revoked; running backups and open consoles are aborted. Guests keep running.
     Rotate {
-        /// Do it although tasks are open or nodes are away. Those nodes trust the old secret until they have caught up.
+        /// Rotate even if tasks are unfinished or nodes are unreachable. Those nodes trust the old secret until they have caught up.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -62,7 +62,7 @@ pub(crate) enum ClusterCommand {
     },
     /// Restart one node after the other with the program that is installed there, while the guests keep running.
     Upgrade {
-        /// Stop after a node whose guests have waited for more than so many milliseconds.
+        /// Stop after a node whose guests have waited for more than this many milliseconds.
         #[arg(long, value_name = "MS", default_value_t = 1000)]
         pause_max: u64,
         #[command(flatten)]

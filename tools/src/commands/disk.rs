@@ -88,7 +88,7 @@ pub(crate) enum DiskCommand {
     Return {
         /// Its name in `disk list`.
         disk: String,
-        /// Accept the old data of a disk that is an older copy of itself, because the newer data is gone for good. This
+        /// Accept the old data of a disk that is an older copy of itself, because the newer data is permanently lost. This
         /// accepts all other older copies too. All later writes are lost.
         #[arg(long)]
         older: bool,
@@ -102,19 +102,19 @@ pub(crate) enum DiskCommand {
         disk: String,
         /// The new disk, as for `add`.
         spec: String,
-        /// Give up the data on the failed disk, also where no other copy can be read now. Only if the disk can never be
+        /// Give up the data on the failed disk, also where no other copy can be read now. Use only if the disk can never be
         /// read again.
         #[arg(long)]
         lost: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Remove a disk from a cluster for good. Its data moves to other disks first. Refused if the only copy of some
+    /// Remove a disk from a cluster permanently. Its data moves to other disks first. Refused if the only copy of some
     /// data that can be read would be lost.
     Remove {
         /// Its identity or its name in `disk list`.
         disk: String,
-        /// Give up the data on the disk. Only if it can never be read again: data without another copy is lost.
+        /// Give up the data on the disk. Use only if it can never be read again: data without another copy is lost.
         #[arg(long)]
         lost: bool,
         #[command(flatten)]
@@ -315,7 +315,7 @@ pub(super) fn format_blank(
     };
     ensure!(
         crate::flags::whole_disk_path(&path)? == path,
-        "give the whole path that {spec} has on its node"
+        "give the absolute path that {spec} has on its node"
     );
     let formatted = unibody_control::disks::format_with_progress(&path, size, None, false, encrypt, progress);
     formatted

@@ -156,7 +156,7 @@ pub(crate) fn wait_empty(client: &Client, name: &str, only_vms: bool, out: Out) 
         let gives_up = gives_up(&mut since, Instant::now(), why.is_some());
         if let Some(why) = why.filter(|_| gives_up) {
             bail!(
-                "node {name} can not be emptied now: {why}. Everything else has left it. The {what} continues by itself when there is \
+                "node {name} can not be emptied now: {why}. Everything else has left it. The {what} continues automatically when there is \
                  room; `unibody node {command} {name} --off` ends it"
             );
         }

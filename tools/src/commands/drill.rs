@@ -26,11 +26,11 @@ fn kind() -> impl TypedValueParser<Value = Kind> {
         ("node", "All disks of a node fail"),
         (
             "power",
-            "A node loses power, with what its disk has not flushed. Only with --demo",
+            "A node loses power, and its unflushed writes. Only with --demo",
         ),
         ("network", "A node stops answering"),
         ("vmm", "A VM is swapped from QEMU to Cloud Hypervisor and back"),
-        ("move", "A running VM moves to each other node and back"),
+        ("move", "A VM is live-migrated to each other node and back"),
     ])
 }
 
@@ -38,13 +38,13 @@ fn kind() -> impl TypedValueParser<Value = Kind> {
 enum Timing {
     /// The drill fails if latency, pause or speed miss their limits.
     Judge,
-    /// They are only reported, as suits a machine that has other work.
+    /// Timings are only reported. Use this on a machine with other load.
     Report,
 }
 
 #[derive(Args)]
 #[command(
-    after_help = "Exit status: 0 all holds, 1 something does not, 2 refused, 3 interrupted or not judged."
+    after_help = "Exit status: 0 all checks pass, 1 a check fails, 2 refused, 3 interrupted or not judged."
 )]
 pub(crate) struct DrillArgs {
     /// What fails. On a running cluster it fails only for the drill's own volume and those of --volume.
@@ -71,7 +71,7 @@ pub(crate) struct DrillArgs {
     /// A volume that takes part too, with its own guest as its load. It gets its disks back at the end.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
-    /// Go on even if those volumes are left with one copy during the drill.
+    /// Continue even if those volumes are left with one copy during the drill.
     #[arg(long)]
     accept_one_copy: bool,
     /// A fio job file with one job. It sets the pattern, size, depth and rate of the requests [default: random reads and writes
@@ -90,19 +90,19 @@ pub(crate) struct DrillArgs {
     /// Seconds of load before the failure, and after it [default: 30; 5 with --demo].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
-    /// The victim returns after so many seconds and gets what it missed, instead of being rebuilt elsewhere.
+    /// The victim returns after this many seconds and gets what it missed, instead of being rebuilt elsewhere.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(0..=3600))]
     back: Option<u64>,
-    /// Rest the load during the rebuild, and hold its speed against the bound of disks and links.
+    /// Pause the load during the rebuild, and compare the rebuild speed with the limit of disks and links.
     #[arg(long, conflicts_with_all = ["back", "volumes"])]
     idle: bool,
-    /// Whether times count for the verdict [default: judge; report with --demo].
+    /// Whether timings affect the verdict [default: judge; report with --demo].
     #[arg(long, value_enum)]
     timing: Option<Timing>,
     /// With `vmm`: the VMM to swap to. With `qemu` the VM is restarted instead.
     #[arg(long, default_value = "cloud-hypervisor", value_parser = ["cloud-hypervisor", "qemu"])]
     via: String,
-    /// Also write the certificate as one HTML page, with curves.
+    /// Also write the certificate as one HTML page, with charts.
     #[arg(long, value_name = "FILE", conflicts_with = "detach")]
     html: Option<PathBuf>,
     #[command(flatten)]
@@ -119,7 +119,7 @@ fn work(path: &Path) -> Result<Work> {
     };
     let Some(mut work) = job.plain_work() else {
         bail!(
-            "the job in {path} says more than a drill can do: keep to rw, rwmixread, bs, iodepth, rate_iops and fsync"
+            "the job in {path} has options that a drill does not support: use only rw, rwmixread, bs, iodepth, rate_iops and fsync"
         )
     };
     work.depth *= usize::from(job.copies);

@@ -20,7 +20,7 @@ pub(crate) struct EventsArgs {
     /// Keep running, and print new events. With --json, each event is one line.
     #[arg(long, short)]
     follow: bool,
-    /// Print only so many of the past events [default: all that the cluster keeps].
+    /// Print only this many past events [default: all that the cluster keeps].
     #[arg(long, short = 'n', value_name = "COUNT")]
     last: Option<usize>,
     #[command(flatten)]

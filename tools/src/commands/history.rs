@@ -15,7 +15,7 @@ pub(crate) struct HistoryArgs {
     /// cluster, node/NAME or vm/NAME.
     #[arg(default_value = "cluster")]
     of: String,
-    /// So many past hours. Up to 2 have steps of 10 seconds, and more have steps of 5 minutes.
+    /// Hours of history to show. The resolution is 10 seconds for up to 2 hours, otherwise 5 minutes.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=8 * 24))]
     hours: u64,
     #[command(flatten)]

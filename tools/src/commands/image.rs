@@ -31,7 +31,7 @@ enum ImageCommand {
         /// FILE.ova#2 is the second disk of an OVA.
         #[arg(long, value_name = "IMAGE")]
         from: String,
-        /// The format of that [default: what its name says].
+        /// The image's format [default: from the file extension].
         #[arg(long, value_parser = flags::format())]
         format: Option<Format>,
         /// Number of copies of the image and of its clones, 1 to 3.

@@ -14,7 +14,7 @@ pub(crate) struct LayoutArgs {
     /// The class of disks for its stripes, or any [default: that of its mirrors].
     #[arg(long, value_name = "CLASS")]
     cold_class: Option<String>,
-    /// Data is cold after so many seconds without a write [default: 3600].
+    /// Data is cold after this many seconds without a write [default: 3600].
     #[arg(long, value_name = "SECONDS")]
     cold_after: Option<u32>,
 }

@@ -14,10 +14,10 @@ use crate::output::Out;
 pub(crate) struct LimitArgs {
     /// Its name.
     name: String,
-    /// Most requests a second, at least 100. 0 removes this limit.
+    /// Maximum requests per second, at least 100. 0 removes this limit.
     #[arg(long, value_name = "N", group = "rate")]
     iops: Option<u64>,
-    /// Most bytes read and written a second, at least 1M. 0 removes this limit.
+    /// Maximum bytes read and written per second, at least 1M. 0 removes this limit.
     #[arg(long, value_name = "SIZE", group = "rate", value_parser = parse_rate)]
     bandwidth: Option<u64>,
 }

@@ -82,7 +82,7 @@ pub(crate) enum NodeCommand {
         /// Print the API token instead, which is for users and programs.
         #[arg(long)]
         api: bool,
-        /// The join token expires after so many hours.
+        /// The join token expires after this many hours.
         #[arg(long, value_name = "N", default_value_t = JOIN_TOKEN_HOURS, conflicts_with = "api")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..=876_000))]
         hours: u64,
@@ -104,13 +104,13 @@ pub(crate) enum NodeCommand {
     Drain {
         /// Its name.
         name: String,
-        /// End the draining, and use the node again.
+        /// Cancel the drain, and use the node again.
         #[arg(long, conflicts_with = "wait")]
         off: bool,
         /// Wait until the node is empty. If something cannot leave it, an error says what.
         #[arg(long)]
         wait: bool,
-        /// Leave VMs on the node that cannot be moved alive, instead of shutting them down.
+        /// Leave VMs on the node that cannot be live-migrated, instead of shutting them down.
         #[arg(long, conflicts_with = "off")]
         live_only: bool,
         #[command(flatten)]
@@ -123,7 +123,7 @@ pub(crate) enum NodeCommand {
         /// Its name.
         name: String,
         /// Also rotate the cluster's secret, which the node knows. See `unibody cluster rotate --help`. A node that does not answer is
-        /// locked out for good, even if it can not be removed yet.
+        /// locked out permanently, even if it cannot be removed yet.
         #[arg(long)]
         lock_out: bool,
         #[command(flatten)]
@@ -181,10 +181,10 @@ pub(crate) struct SetupArgs {
     /// Allow `unibody disk fault`, for drills. It makes disks a little slower.
     #[arg(long)]
     faults: bool,
-    /// Seconds that a disk or node can be away before its data is copied to other disks.
+    /// Seconds that a disk or node can be unavailable before its data is copied to other disks.
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     out_after: u64,
-    /// Set the node up, and end: systemd or `unibody node run` is to run it.
+    /// Set the node up and exit. Start it with systemd or `unibody node run`.
     #[arg(long)]
     setup_only: bool,
     #[command(flatten)]

@@ -20,17 +20,17 @@ const RESERVE_PERCENT: u64 = 5;
 pub(crate) enum HostingCommand {
     /// Prepare a node for a reboot: its VMs move to other nodes, and its data stays.
     ///
-    /// A VM that cannot be moved alive is shut down, and started on another node.
+    /// A VM that cannot be live-migrated is shut down, and started on another node.
     Maintenance {
         /// Its name.
         name: String,
-        /// End the maintenance, so that the node gets VMs again.
+        /// Leave maintenance mode, so that the node gets VMs again.
         #[arg(long, conflicts_with = "wait")]
         off: bool,
         /// Wait until all VMs have left. If one cannot leave, an error says why.
         #[arg(long)]
         wait: bool,
-        /// Leave VMs on the node that cannot be moved alive, instead of shutting them down.
+        /// Leave VMs on the node that cannot be live-migrated, instead of shutting them down.
         #[arg(long, conflicts_with = "off")]
         live_only: bool,
         #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) enum HostingCommand {
     },
     /// Let other nodes start the VMs of a node whose machine is off, also those that the cluster does not move itself.
     ///
-    /// Switch the machine off first. A VM that still runs there keeps answering on the network beside its successor.
+    /// Switch the machine off first. A VM that still runs there keeps answering on the network alongside the new instance.
     FailOver {
         /// Its name.
         name: String,

@@ -24,12 +24,12 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub(crate) struct SetArgs {
     /// The volume or image.
     name: String,
-    /// Number of copies of all data, 1 to 3. New copies are filled in the background, while guests go on.
+    /// Number of copies of all data, 1 to 3. New copies are filled in the background, while guests keep running.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MIRROR_MAX)))]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,
-    /// The name is that of a VM: change all of its volumes.
+    /// Treat the name as a VM: change all of its volumes.
     #[arg(long)]
     vm: bool,
     #[command(flatten)]
@@ -40,10 +40,10 @@ pub(crate) struct SetArgs {
 pub(crate) struct VerifyArgs {
     /// The volume [default: all].
     name: Option<String>,
-    /// Begin, and do not wait for the end. `unibody status` shows what is found.
+    /// Start the check and return without waiting. `unibody status` shows what is found.
     #[arg(long, conflicts_with_all = ["take", "acknowledge"])]
     no_wait: bool,
-    /// Put back the saved copies of this disk, where another was kept and the block was not written since. Stop the guest first.
+    /// Restore the saved copies of this disk, where another was kept and the block was not written since. Stop the guest first.
     #[arg(long, value_name = "DISK", requires = "name", conflicts_with = "acknowledge")]
     take: Option<String>,
     /// Remove what was found from the status. The saved copies stay.
@@ -124,7 +124,7 @@ fn wait(target: &Target, name: &str, out: Out) -> Result<VerifySummary> {
         }
         if summary.waits && !std::mem::replace(&mut is_told, true) {
             eprintln!(
-                "unibody: volume {name} is compared when all its copies are in sync. That goes on if you press Ctrl-C"
+                "unibody: volume {name} is compared when all its copies are in sync. The check continues if you press Ctrl-C"
             );
         }
         bar.show(

@@ -13,10 +13,10 @@ use crate::output::{Out, confirm};
 pub(crate) struct SalvageArgs {
     /// The volume. The bases of a clone are salvaged with it.
     name: String,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Only show what would go back.
+    /// Only show what would be rolled back.
     #[arg(long, conflicts_with_all = ["yes", "discard", "acknowledge"])]
     dry_run: bool,
     /// Erase the older data that `--lost` has kept. Its parts are then I/O errors until they are written.
@@ -58,7 +58,7 @@ pub(crate) fn run(args: SalvageArgs, out: Out) -> Result<()> {
     if !args.yes {
         eprintln!("With a salvage:\n{lines}");
         if !confirm(question)? {
-            bail!("nothing was changed: --yes goes on without a question");
+            bail!("nothing was changed: --yes skips the confirmation");
         }
     }
     let shown = if args.yes && !args.discard {

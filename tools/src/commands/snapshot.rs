@@ -18,7 +18,7 @@ use crate::output::{self, Out};
 pub(crate) struct SnapshotArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// The name is that of a volume, even if there is a VM with this name.
+    /// Treat the name as a volume, even if there is a VM with this name.
     #[arg(long, global = true)]
     volume: bool,
     #[command(subcommand)]
@@ -43,13 +43,13 @@ enum SnapshotCommand {
         /// The VM or volume [default: all that have snapshots].
         name: Option<String>,
     },
-    /// Go back to a snapshot. The VM must be stopped. The present state is kept for 7 days as before-restore.
+    /// Roll back to a snapshot. The VM must be stopped. The current state is kept for 7 days as before-restore.
     Restore {
         /// The VM or volume.
         name: String,
         /// The snapshot.
         snapshot: String,
-        /// Do not keep the present state. This works even if parts of it are unavailable.
+        /// Do not keep the current state. This works even if parts of it are unavailable.
         #[arg(long)]
         discard: bool,
     },
@@ -61,7 +61,7 @@ enum SnapshotCommand {
         #[arg(required = true)]
         snapshots: Vec<String>,
     },
-    /// Take snapshots regularly, and keep so many of each kind. Without a number, show the schedule.
+    /// Take snapshots regularly, and keep a given number of each kind. Without a number, show the schedule.
     Schedule {
         /// The VM or volume.
         name: String,
@@ -74,7 +74,7 @@ enum SnapshotCommand {
         /// How many weekly snapshots to keep.
         #[arg(long, value_name = "N")]
         weekly: Option<u16>,
-        /// End the schedule. Its snapshots stay.
+        /// Remove the schedule. Its snapshots stay.
         #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly"])]
         off: bool,
     },
@@ -123,7 +123,7 @@ pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
             let volumes = target.restore_snapshot(kind, &name, &snapshot, discard)?;
             let mut text = format!("{name} is as it was at {snapshot} ({})", volumes.join(", "));
             if !discard {
-                text += &format!("; the snapshot {BEFORE_RESTORE} keeps what it left for 7 days");
+                text += &format!("; the snapshot {BEFORE_RESTORE} keeps the previous state for 7 days");
             }
             out.done(
                 &text,

@@ -26,7 +26,7 @@ pub(crate) struct TaskArgs {
 
 #[derive(Subcommand)]
 enum TaskCommand {
-    /// List the open tasks, and the latest others.
+    /// List unfinished and recently finished tasks.
     #[command(visible_alias = "ls")]
     List,
     /// Show a task with its warnings and its result.

@@ -23,7 +23,7 @@ pub(crate) struct TokenArgs {
 
 #[derive(Subcommand)]
 enum TokenCommand {
-    /// Make a token for UNIBODY_TOKEN, and print it. It cannot be shown again.
+    /// Create a token for UNIBODY_TOKEN, and print it. It cannot be shown again.
     Add {
         /// Its name.
         #[arg(value_parser = flags::name)]
@@ -31,7 +31,7 @@ enum TokenCommand {
         /// What it may do.
         #[arg(long, value_parser = flags::role())]
         role: Role,
-        /// It ends after so many days [default: never].
+        /// It expires after this many days [default: never].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=36_500))]
         days: Option<u64>,
     },

@@ -29,12 +29,12 @@ enum UserCommand {
     List,
     /// Give a user another role.
     Set(WithRole),
-    /// End the password, the one-time codes and the sessions of a user, and print a new link.
+    /// Revoke a user's password, one-time codes and sessions, and print a new link.
     Reset {
         /// Their name.
         name: String,
     },
-    /// Remove a user. Their sessions end, and their tasks are cancelled.
+    /// Remove a user. Their sessions are revoked, and their tasks are cancelled.
     Remove {
         /// Their name.
         name: String,

@@ -32,7 +32,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Serve a volume to a VMM and print its socket. A cluster attaches it to the chosen node; a node by itself serves
+    /// Serve a volume to a VMM and print its socket. A cluster attaches it to the chosen node; a standalone node serves
     /// it at --socket.
     Attach {
         /// Its name.
@@ -49,7 +49,7 @@ pub(crate) enum VolumeCommand {
     Resize {
         /// Its name.
         name: String,
-        /// New size, for example 20G, or +5G for so much more.
+        /// New size, for example 20G, or +5G to grow it by that amount.
         #[arg(long, value_parser = parse_new_size)]
         size: NewSize,
         #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Change the number of copies, the code or the class of a volume, an image or all volumes of a VM.
     Set(replicas::SetArgs),
-    /// Limit the requests or the bytes a second of a volume, also while it is in use.
+    /// Limit the IOPS or bandwidth of a volume, also while it is in use.
     Limit {
         #[command(flatten)]
         limit: super::limit::LimitArgs,
@@ -66,7 +66,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Compare every byte of all copies, and make them equal where they differ. Exits with 1 if any did.
     Verify(replicas::VerifyArgs),
-    /// Go on with older data where the newest is gone for good. Says what would go back, and asks.
+    /// Continue with older data where the newest is permanently lost. Shows what would be rolled back, and asks for confirmation.
     Salvage(super::salvage::SalvageArgs),
     /// Make clones of a volume or an image. Nothing is copied, and each clone can be written at once.
     Clone {
@@ -75,7 +75,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Write a volume into a disk image, or serve it to programs that speak NBD.
+    /// Write a volume into a disk image, or serve it to NBD clients.
     Export(ExportArgs),
     /// Delete a volume and all of its data.
     Delete {
@@ -120,10 +120,10 @@ impl NewSize {
 /// How a node by itself serves a volume. It remembers that over restarts.
 #[derive(Args)]
 pub(crate) struct ServeArgs {
-    /// On a node by itself: serve it at this vhost-user socket.
+    /// On a standalone node: serve it at this vhost-user socket.
     #[arg(long)]
     socket: Option<PathBuf>,
-    /// On a node by itself: number of virtqueues that are offered to the guest [default: 1].
+    /// On a standalone node: number of virtqueues that are offered to the guest [default: 1].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
     queues: Option<u16>,
     /// Refuse writes.
@@ -152,7 +152,7 @@ pub(crate) struct CreateArgs {
     /// bz2 are unpacked. FILE.ova#2 is the second disk of an OVA.
     #[arg(long, value_name = "IMAGE")]
     from: Option<String>,
-    /// The image's format [default: what its name says].
+    /// The image's format [default: from the file extension].
     #[arg(long, value_parser = flags::format(), requires = "from")]
     format: Option<Format>,
     /// Number of copies of all data, 1 to 3 [default: 2, or the cluster's code].
@@ -181,16 +181,16 @@ pub(crate) struct CreateArgs {
 pub(crate) struct ExportArgs {
     /// The volume.
     name: String,
-    /// The file to write; - is the standard output. Its name says the format, unless --format does.
+    /// The file to write; - is the standard output. Its extension sets the format, unless --format is given.
     #[arg(required_unless_present = "nbd")]
     to: Option<String>,
-    /// The format [default: what the name says, else raw].
+    /// The format [default: from the file extension, else raw].
     #[arg(long, value_parser = flags::format())]
     format: Option<Format>,
     /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
-    /// Serve the volume on this socket for programs that speak NBD, until the command is interrupted.
+    /// Serve the volume on this socket for NBD clients, until the command is interrupted.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["to", "format", "force"])]
     nbd: Option<PathBuf>,
     /// Read this snapshot of the volume. The volume may be in use.
@@ -210,7 +210,7 @@ pub(crate) struct CloneArgs {
     /// The names of the clones. 'w{1..100}' stands for w1 to w100, and 'w{001..100}' for w001 to w100.
     #[arg(required = true)]
     clones: Vec<String>,
-    /// Clone this snapshot, not the present state.
+    /// Clone this snapshot, not the current state.
     #[arg(long)]
     snapshot: Option<String>,
 }

@@ -56,7 +56,7 @@ impl FromStr for Filter {
             let (module, level) = part.split_once('=').unwrap_or((OURS, part));
             let known = level.parse().ok().filter(|_| !level.is_empty());
             let known = known.ok_or_else(|| {
-                format!("{level:?} is no level: use error, warn, info, debug, trace or off, or MODULE=LEVEL")
+                format!("{level:?} is not a log level: use error, warn, info, debug, trace or off, or MODULE=LEVEL")
             })?;
             filter.0.push((module.into(), known));
         }

@@ -32,7 +32,7 @@ pub(crate) struct ServeArgs {
     /// created if the state does not know it. `code=4+2`, `class=`, `cold-class=` and `cold-after=` are as for `volume create`.
     #[arg(long = "volume", value_name = "SPEC")]
     volumes: Vec<String>,
-    /// Where the node keeps what it must remember; needed with disks that keep data.
+    /// The node's state directory; required with persistent disks.
     #[arg(long)]
     state: Option<PathBuf>,
     /// The control socket [default: control.sock in the state directory; none without one].
@@ -44,7 +44,7 @@ pub(crate) struct ServeArgs {
     /// Choose the cores and the cache from this machine and the disks given, as `node init` does, unless they are set.
     #[arg(long)]
     auto: bool,
-    /// Put a fault injector in front of every disk, for drills (`disk fault`). It costs a little.
+    /// Put a fault injector in front of every disk, for drills (`disk fault`). It makes disks a little slower.
     #[arg(long)]
     faults: bool,
     #[command(flatten)]
@@ -129,7 +129,7 @@ fn options(args: ServeArgs) -> Result<Options> {
         .collect::<Result<Vec<_>>>()?;
     let state = args.state.or(file.state);
     if state.is_none() && disks.iter().any(|disk| matches!(disk.backend, Backend::Path(_))) {
-        bail!("disks that keep data need a place for the node's state: add --state ./state");
+        bail!("persistent disks need a state directory: add --state ./state");
     }
     let cores = if args.cores.is_empty() {
         file.cores

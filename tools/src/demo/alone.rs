@@ -143,7 +143,7 @@ pub(super) fn play(dir: &Path, core: usize, story: &Story) -> Result<()> {
 
     let name = disk_path(dir, 1).display().to_string();
     node.target.fail_disk(None, &name, false)?;
-    wait("the volume does without the disk", || {
+    wait("the volume runs without the disk", || {
         let volume = node.target.volume("demo")?.context("the volume is gone")?;
         Ok((volume.state == "degraded").then_some(()))
     })?;

@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Args)]
 pub(crate) struct DemoArgs {
-    /// Show a node by itself whose disks fail, instead of a cluster whose nodes fail.
+    /// Show a standalone node whose disks fail, instead of a cluster whose nodes fail.
     #[arg(long)]
     alone: bool,
     /// Leave three nodes with a few VMs running until Ctrl-C, and print a link to their web console.

@@ -63,14 +63,14 @@ pub(crate) fn role() -> impl TypedValueParser<Value = unibody_state::Role> {
 /// A parser for the format of a disk image.
 pub(crate) fn format() -> impl TypedValueParser<Value = Format> {
     one_of(&[
-        ("raw", "As on the disk; an ISO image, too"),
+        ("raw", "A raw disk or ISO image"),
         ("qcow2", "QEMU, and most clouds"),
         ("vmdk", "VMware"),
-        ("vhd", "Hyper-V's older one, and Azure"),
-        ("vhd-fixed", "A VHD without holes, as Azure takes it"),
+        ("vhd", "The older Hyper-V format, also used by Azure"),
+        ("vhd-fixed", "A fixed-size VHD, as Azure requires"),
         ("vdi", "VirtualBox"),
         ("vhdx", "Hyper-V"),
-        ("ova", "An OVA, or another tar archive with disks; only read"),
+        ("ova", "An OVA, or another tar archive with disks; import only"),
     ])
 }
 

@@ -23,7 +23,7 @@ const CONTROL: &str = "./state/control.sock";
 /// /var/lib/unibody.
 #[derive(Args, Clone, Default)]
 pub(crate) struct NodeArgs {
-    /// The control socket of a node by itself (`unibody serve`). VM commands are then for the VMs of this machine [env:
+    /// The control socket of a standalone node (`unibody serve`). VM commands are then for the VMs of this machine [env:
     /// UNIBODY_CONTROL].
     #[arg(long, global = true, value_name = "SOCKET")]
     control: Option<PathBuf>,

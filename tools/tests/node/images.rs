@@ -345,7 +345,10 @@ fn nbd_clients_can_use_a_volume() {
     let (node, raw) = (node(&place), raw(&place));
     import(&place, &node, "v", &["--from", &raw], &raw);
     let device = place.str("v.sock");
-    node.refuses(&["volume", "export", "v", &device, "--force"], "is no file");
+    node.refuses(
+        &["volume", "export", "v", &device, "--force"],
+        "is not a regular file",
+    );
     let socket = place.str("nbd.sock");
     let control = place.str("state/control.sock");
     let serve = |more: &[&str]| {

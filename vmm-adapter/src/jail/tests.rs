@@ -232,7 +232,7 @@ fn a_broken_vmm_can_not_lead_the_node_to_another_file() {
             refused
                 .unwrap_err()
                 .to_string()
-                .contains("no terminal of this VM")
+                .contains("not a terminal of this VM")
         );
     }
 }

@@ -44,7 +44,7 @@ pub struct Frozen {
 
 fn broken_off(error: io::Error) -> VmmError {
     unmovable(format!(
-        "Cloud Hypervisor has broken off the copy ({error}): see its log"
+        "Cloud Hypervisor aborted the copy ({error}): see its log"
     ))
 }
 

@@ -104,14 +104,14 @@ impl Monitor<'_> {
             }
             if answer["status"] == "failed" || answer["status"] == "cancelled" {
                 let why = answer["error-desc"].as_str().unwrap_or("see its log");
-                return Err(unmovable(format!("QEMU has given up the copy: {why}")));
+                return Err(unmovable(format!("QEMU aborted the copy: {why}")));
             }
         }
     }
 }
 
 fn ended(_: impl std::error::Error) -> VmmError {
-    unmovable("QEMU has ended, or does not answer")
+    unmovable("QEMU has exited, or does not answer")
 }
 
 pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmError> {
@@ -126,7 +126,7 @@ pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardw
         && monitor.ask("query-memory-size-summary", json!({}))?["base-memory"] != spec.memory.0 + extra
     {
         return Err(unmovable(format!(
-            "it was started by an older version, and this QEMU would damage its emulated memory: `unibody vm reboot {}` mends that",
+            "it was started by an older version, and this QEMU would damage its emulated memory: `unibody vm reboot {}` fixes that",
             spec.name
         )));
     }

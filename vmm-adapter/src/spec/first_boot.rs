@@ -63,7 +63,7 @@ impl CloudInit {
             return Err(invalid("cloud_init.ssh_keys", problem));
         }
         if self.password.as_ref().is_some_and(|hash| !hash.starts_with('$')) {
-            let problem = "is no hash; `openssl passwd -6` makes one";
+            let problem = "is not a password hash; `openssl passwd -6` makes one";
             return Err(invalid("cloud_init.password", problem));
         }
         match &self.user_data {

@@ -46,7 +46,7 @@ impl TryFrom<String> for Slot {
             None if text == "spare" => Ok(Slot::Spare),
             None if text == "seed" => Ok(Slot::Seed),
             _ => Err(format!(
-                "{text:?} is no slot; write disk:VOLUME, nic:NETWORK, seed or spare"
+                "{text:?} is not a slot; write disk:VOLUME, nic:NETWORK, seed or spare"
             )),
         }
     }
@@ -81,7 +81,7 @@ impl Machine {
             && !(uuid.split('-').map(str::len).eq([8, 4, 4, 4, 12])
                 && uuid.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit()))
         {
-            let problem = format!("{uuid:?} is no UUID; write it as `uuidgen` prints one");
+            let problem = format!("{uuid:?} is not a UUID; write it as `uuidgen` prints one");
             return Err(invalid("machine.uuid", problem));
         }
         let count = |is: fn(&Slot) -> bool| self.slots.iter().filter(|slot| is(slot)).count();

@@ -44,7 +44,7 @@ impl Location {
     pub(super) fn parse(text: &str) -> Result<Self> {
         ensure!(
             !text.is_empty() && !text.contains(char::is_control),
-            "this is no repository: {FORMS}"
+            "this is not a repository location: {FORMS}"
         );
         match text.split_once(':').filter(|(kind, _)| !kind.contains('/')) {
             None => Ok(Location::Directory(whole_path(Path::new(text))?)),

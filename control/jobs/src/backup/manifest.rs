@@ -84,7 +84,7 @@ impl Manifest {
         let manifest: Manifest = serde_json::from_value(value).context("its manifest is garbled")?;
         ensure!(
             !manifest.disks.is_empty() && manifest.disks.iter().all(Disk::is_valid),
-            "its manifest is impossible"
+            "its manifest is invalid"
         );
         Ok(manifest)
     }

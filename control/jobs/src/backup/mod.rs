@@ -187,7 +187,7 @@ pub fn prune(repository: &Access, target: &Target, caller: &Caller) -> Result<()
     let repository = repository.open(target, caller)?;
     caller.needs_cleanup();
     if let Some(other) = repository.prune()? {
-        bail!("{other} uses the repository: try again when it has ended");
+        bail!("{other} uses the repository: try again when it has finished");
     }
     Ok(())
 }

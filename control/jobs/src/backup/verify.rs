@@ -68,7 +68,7 @@ pub(super) fn verify(
         let next = match repository.disown_damage(&index) {
             Ok(()) => "The next `unibody backup run` stores again what is lost and still in a volume".into(),
             Err(why) => format!(
-                "The damage can not be noted, so new backups may share it ({why:#}): verify where the repository can be written"
+                "The damage cannot be recorded, so new backups may share it ({why:#}): verify where the repository can be written"
             ),
         };
         bail!(

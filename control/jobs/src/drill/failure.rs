@@ -233,7 +233,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     if Instant::now() > patience && lag >= CAUGHT_UP {
         // Otherwise this backlog would count as the latency of copying. A rest makes the load forget it.
         session.mark(format!(
-            "the drill has waited in vain for the load to catch up, and skips {:.1} s of its requests",
+            "the drill timed out waiting for the load to catch up, and skips {:.1} s of its requests",
             lag.as_secs_f64()
         ));
         session.set_rate(0);

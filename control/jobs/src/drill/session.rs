@@ -155,7 +155,7 @@ impl Session {
     /// Takes the measurements. Fails if the drill cannot go on.
     fn poll(&mut self) -> Result<()> {
         std::thread::sleep(POLL.saturating_sub(self.polled.elapsed()));
-        ensure!(!self.caller.has_cancelled(), "a signal has ended it");
+        ensure!(!self.caller.has_cancelled(), "it was interrupted by a signal");
         let (errors, has_ended) = match (&self.load, &self.ledger) {
             (Some(load), _) => (load.errors(), load.has_ended()),
             (None, ledger) => (ledger.as_ref().map_or(0, |ledger| ledger.errors), false),

@@ -80,7 +80,7 @@ pub(super) fn import(
         let whole = got.next_multiple_of(SECTOR);
         memory[got..whole].fill(0);
         if at + whole as u64 > size {
-            bail!("the image is larger than its volume: say more with --size, or leave it out");
+            bail!("the image is larger than its volume: give a larger --size, or leave it out");
         }
         written += write_slot(volume, at, slot, whole, &mut left);
         at += got as u64;

@@ -83,5 +83,5 @@ pub(super) fn fetch(
             )),
         }
     }
-    bail!("the URL redirects more than {REDIRECTS_MAX} times: give the one at which it ends")
+    bail!("the URL redirects more than {REDIRECTS_MAX} times: give the final URL")
 }

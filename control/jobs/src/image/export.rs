@@ -107,7 +107,7 @@ impl ExportVolume {
         }
         if to.metadata().is_ok_and(|there| !there.is_file()) {
             bail!(
-                "{} is no file, and would be replaced by one: export to - and write that to it",
+                "{} is not a regular file, and would be replaced by one: export to - and write that to it",
                 to.display()
             );
         }

@@ -52,16 +52,16 @@ const MARKS: [(usize, &[u8], Format); 8] = [
 ];
 /// The beginnings of files that are no image, with what they are and what to do.
 const OTHERS: [(&[u8], &str); 12] = [
-    (GZIP, "a file of gzip: unpack it, or end its name in .gz"),
-    (b"\xfd7zXZ\0", "a file of xz: unpack it, or end its name in .xz"),
+    (GZIP, "a gzip file: unpack it, or end its name in .gz"),
+    (b"\xfd7zXZ\0", "an xz file: unpack it, or end its name in .xz"),
     (
         b"\x28\xb5\x2f\xfd",
-        "a file of zstd: unpack it, or end its name in .zst",
+        "a zstd file: unpack it, or end its name in .zst",
     ),
-    (b"BZh", "a file of bzip2: unpack it, or end its name in .bz2"),
+    (b"BZh", "a bzip2 file: unpack it, or end its name in .bz2"),
     (b"PK\x03\x04", "a zip archive: unpack it"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive: unpack it"),
-    (b"VMA\0", "a backup of Proxmox: unpack it with `vma extract`"),
+    (b"VMA\0", "a Proxmox backup: unpack it with `vma extract`"),
     (b"QED\0", "a QED image: convert it with `qemu-img convert`"),
     (b"<!doctype html", "a web page: fetch the image again"),
     (b"<html", "a web page: fetch the image again"),
@@ -71,7 +71,7 @@ const OTHERS: [(&[u8], &str); 12] = [
     ),
     (
         b"version https://git-lfs",
-        "a pointer of Git LFS: fetch the image itself",
+        "a Git LFS pointer: fetch the image itself",
     ),
 ];
 /// The byte range in which QEMU looks for the descriptor of a VMDK.
@@ -167,7 +167,7 @@ pub(super) fn choose(
             .or(other.and_then(|what| what.split(':').next()))
         {
             caller.warn(format!(
-                "{name} begins like {what}, and is imported byte for byte all the same"
+                "{name} begins like {what}, and is imported byte for byte anyway"
             ));
         }
         return Ok(Format::Raw);
@@ -177,15 +177,15 @@ pub(super) fn choose(
         (Some(format @ (Format::Vhd | Format::VhdFixed)), ..) if asked.is_some() => Ok(format),
         (Some(Format::Raw), Some(Format::Vmdk), _) if is_flat(name) && has(0, b"KDMV") => {
             caller.warn(format!(
-                "{name} begins like a VMDK, and is read as one: say --format raw if it is a disk as it is"
+                "{name} begins like a VMDK, and is read as one: say --format raw if it is a raw disk image"
             ));
             Ok(Format::Vmdk)
         }
-        (.., Some(what)) => bail!("{name} begins like {what}. Say --format raw if it is a disk as it is"),
+        (.., Some(what)) => bail!("{name} begins like {what}. Say --format raw if it is a raw disk image"),
         (Some(Format::Raw), Some(found), _) => {
             let found = found.word();
             bail!(
-                "{name} begins like {found}: say --format {found}, or --format raw if it is a disk as it is"
+                "{name} begins like {found}: say --format {found}, or --format raw if it is a raw disk image"
             )
         }
         (Some(format), Some(found), _) if asked.is_none() && format != found => {
@@ -249,12 +249,12 @@ pub(super) fn check(
             let version = u32::from_be_bytes(head[4..8].try_into().expect("4 bytes"));
             if number(8) != 0 {
                 bail!(
-                    "{name} is only what changed since another image: make it whole with `qemu-img convert` where both are"
+                    "{name} holds only what changed since another image: flatten it with `qemu-img convert` on a machine that has both files"
                 );
             }
             if version >= 3 && number(72) & 4 != 0 {
                 bail!(
-                    "{name} keeps its data in another file: make it whole with `qemu-img convert` where both are"
+                    "{name} keeps its data in another file: flatten it with `qemu-img convert` on a machine that has both files"
                 );
             }
         }

@@ -140,7 +140,7 @@ impl Import {
         let head = copy::read_range(&mut volume, 0, size.min(whole::HEAD as u64) as usize)?;
         if let Some(why) = whole::warning(head, own) {
             caller.warn(format!(
-                "{} seems to be cut off, and is imported all the same: {why}",
+                "{} seems to be cut off, and is imported anyway: {why}",
                 self.from
             ));
         }
@@ -178,7 +178,7 @@ fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
     }
     if !has_its_data {
         caller.warn(format!(
-            "{from} seems to be cut off, and is imported all the same: it ends within its data"
+            "{from} seems to be cut off, and is imported anyway: it ends within its data"
         ));
     }
     let info: Value = serde_json::from_slice(&info.stdout)?;
@@ -238,12 +238,12 @@ fn convert(
         let done = child.wait_with_output()?;
         let served = server
             .join()
-            .map_err(|_| anyhow::anyhow!("the server of NBD ended"))?;
+            .map_err(|_| anyhow::anyhow!("the NBD server exited"))?;
         caller.check()?;
         if !done.status.success() {
             served?;
             match String::from_utf8_lossy(&done.stderr).trim() {
-                "" => bail!("qemu-img has ended with {}", done.status),
+                "" => bail!("qemu-img exited with {}", done.status),
                 said => bail!("{said}"),
             }
         }

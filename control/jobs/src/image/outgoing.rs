@@ -23,8 +23,7 @@ pub(crate) fn open_outgoing(
     let mut file = File::from(input::open_named(path)?);
     if input::is_pipe(path) {
         // A task must know the size beforehand.
-        let no_room =
-            "a pipe is copied to a temporary file before its upload: TMPDIR names a directory with room";
+        let no_room = "a pipe is copied to a temporary file before its upload: set TMPDIR to a directory with enough space";
         let mut copy = tempfile::tempfile().context(no_room)?;
         io::copy(&mut file, &mut copy).context(no_room)?;
         file = copy;

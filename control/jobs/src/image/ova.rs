@@ -102,7 +102,7 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
     for (number, entry) in archive.entries_with_seek()?.enumerate() {
         ensure!(number < FILES_MAX, "it has more than {FILES_MAX} files");
         // The library's message would show the bytes of the header.
-        let mut entry = entry.ok().context("a header of tar is wrong or cut off")?;
+        let mut entry = entry.ok().context("a tar header is invalid or cut off")?;
         let (kind, path) = (
             entry.header().entry_type(),
             String::from_utf8_lossy(&entry.path_bytes()).into_owned(),

@@ -37,7 +37,7 @@ fn parse(text: &str) -> Result<Vec<(u64, Kind<'_>)>> {
         if let Some(("parentCID", id)) = line.split_once('=').map(|(key, id)| (key.trim(), id.trim())) {
             ensure!(
                 id.eq_ignore_ascii_case("ffffffff"),
-                "it is only what changed since another image: delete the VM's snapshots in VMware, or export it as an OVA"
+                "it holds only what changed since another image: delete the VM's snapshots in VMware, or export it as an OVA"
             );
         }
         let mut parts = line.splitn(3, '"');

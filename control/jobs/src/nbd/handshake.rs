@@ -59,10 +59,7 @@ impl Offer {
 }
 
 pub(super) fn broken(what: &str) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("the client of NBD sent {what}"),
-    )
+    io::Error::new(io::ErrorKind::InvalidData, format!("the NBD client sent {what}"))
 }
 
 macro_rules! number {

@@ -80,7 +80,7 @@ impl<'a> Remote<'a> {
         caller.end_stage();
         uploaded.with_context(|| {
             format!(
-                "the upload has stopped (the same command resumes it, and `unibody task cancel {}` ends it)",
+                "the upload has stopped (the same command resumes it, and `unibody task cancel {}` cancels it)",
                 remote.task.id
             )
         })?;
@@ -149,8 +149,12 @@ impl<'a> Remote<'a> {
             if std::mem::replace(&mut stage, now) != stage {
                 caller.end_stage();
             }
-            refreshed
-                .with_context(|| format!("the task may go on: see `unibody task follow {}`", task.id))?;
+            refreshed.with_context(|| {
+                format!(
+                    "the task may still be running: see `unibody task follow {}`",
+                    task.id
+                )
+            })?;
             task.notes
                 .iter()
                 .filter(|&note| seen.insert(note.clone()))

@@ -103,7 +103,7 @@ pub(super) fn run(
             let is_relative = |path: &str| !path.starts_with('/') && !path.contains(':');
             ensure!(
                 !is_relative(&new.location),
-                "give the whole path of the repository's directory, such as /mnt/nas/backups"
+                "give the absolute path of the repository's directory, such as /mnt/nas/backups"
             );
             let access = Access {
                 location: Some(new.location),
@@ -162,7 +162,7 @@ fn start(target: &Target, vm: &str) -> Result<()> {
     target
         .cluster()?
         .start_vm(vm, None)
-        .with_context(|| format!("VM {vm} is made, but not started"))
+        .with_context(|| format!("VM {vm} was created, but not started"))
 }
 
 fn create_vm(new: VmCreation, quarantine: &Quarantine, target: &Target, caller: &Caller) -> Result<Value> {

@@ -162,7 +162,7 @@ impl CreateVm {
         explain_layout(target, name, &self.layout, mirror, caller);
         caller
             .is_clean()
-            .with_context(|| format!("VM {name} is made, but not started"))
+            .with_context(|| format!("VM {name} was created, but not started"))
     }
 }
 

@@ -44,7 +44,7 @@ pub fn check(line: &str) -> Result<(), &'static str> {
         return Err(match words.first() {
             Some(word) if word.contains("-cert-") => "is a certificate: give the public key itself",
             Some(word) if type_of(word).is_some() => "lacks the type of the key, such as ssh-ed25519",
-            _ => "is no public key: one looks like `ssh-ed25519 AAAA... me@desk`",
+            _ => "is not a public key: one looks like `ssh-ed25519 AAAA... me@desk`",
         });
     };
     if words.get(at + 1).and_then(|encoded| type_of(encoded)) != Some(words[at]) {
@@ -54,7 +54,7 @@ pub fn check(line: &str) -> Result<(), &'static str> {
     let is_options = first.contains("=\"") || FLAGS.split(' ').any(|flag| first.starts_with(flag));
     match at == 0 || is_options {
         true => Ok(()),
-        false => Err("has something before the key that is no option of authorized_keys: remove it"),
+        false => Err("has something before the key that is not an option of authorized_keys: remove it"),
     }
 }
 
@@ -154,13 +154,13 @@ mod tests {
     #[test]
     fn what_is_no_key_is_refused_with_its_line() {
         for (line, words) in [
-            ("Not Found".to_owned(), "no public key"),
-            ("256 SHA256:abc me (ED25519)".into(), "no public key"),
+            ("Not Found".to_owned(), "not a public key"),
+            ("256 SHA256:abc me (ED25519)".into(), "not a public key"),
             (format!("ssh-ed25519 {}", &ENCODED[..40]), "cut short"),
             (format!("ssh-ed25519 {}", &ENCODED[..20]), "cut short"),
             (format!("ssh-rsa {ENCODED}"), "damaged"),
             (format!("{ENCODED} me"), "lacks the type"),
-            (format!("host.example ssh-ed25519 {ENCODED}"), "no option"),
+            (format!("host.example ssh-ed25519 {ENCODED}"), "not an option"),
             ("ssh-ed25519-cert-v01@openssh.com AAAA".into(), "certificate"),
             ("-----BEGIN PUBLIC KEY-----".into(), "ssh-keygen -i"),
         ] {

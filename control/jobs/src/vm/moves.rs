@@ -46,7 +46,7 @@ impl MoveVm {
         caller.needs_cleanup();
         let status = client.move_vm(name, &self.how)?;
         if vm.nics.iter().any(|nic| nic.address.is_some()) {
-            caller.warn(format!("the move ends the connections of VM {name} through NAT and published ports; those to other guests stay"));
+            caller.warn(format!("the migration drops the connections of VM {name} through NAT and published ports; those to other guests stay"));
         }
         self.follow(client, caller, status)
     }
@@ -85,7 +85,7 @@ impl MoveVm {
         match (status.error, progress.pause_ms) {
             (Some(why), _) => bail!("VM {name} was not moved: {why}"),
             (None, None) => bail!(
-                "VM {name} is on node {} now, but whether its guest went on is not known: see `unibody events`",
+                "VM {name} is on node {} now, but whether its guest resumed is not known: see `unibody events`",
                 status.to
             ),
             (None, Some(pause_ms)) => Ok(Moved {

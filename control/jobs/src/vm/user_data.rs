@@ -75,7 +75,7 @@ pub fn read(path: &Path, caller: &Caller) -> Result<String> {
     if let Some(why) = yaml_error(&text) {
         let path = path.display();
         caller.warn(format!(
-            "--user-data {path} is no valid YAML, and cloud-init will probably ignore all of it: {why}"
+            "--user-data {path} is not valid YAML, and cloud-init will probably ignore all of it: {why}"
         ));
     }
     Ok(text)

@@ -22,7 +22,7 @@ pub(super) fn masters(
     let alive = || store.upgrade().ok_or(STOPS);
     let known = || alive().map(|store| store.view().state.keys.clone());
     if !is_kept {
-        return Err("its key needs a place: start the node with --state".into());
+        return Err("its key needs a state directory: start the node with --state".into());
     }
     if is_new && !known()?.has_master() {
         let end = Instant::now() + FORMAT_WAIT;

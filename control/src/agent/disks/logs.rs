@@ -52,7 +52,7 @@ impl Disks {
             let remedy = match disk.no_log? {
                 NoLog::OpenedEarlier => "restarting its node gives it one",
                 NoLog::NoRoom if state.usable(disk.uuid?)?.bytes < NOTICED_BYTES_MIN => return None,
-                NoLog::NoRoom => "free a 256th of it (of a thin file: also in its file system) and restart its node; if that much is free, it is too scattered, so drain the disk and format it anew",
+                NoLog::NoRoom => "free a 256th of it (of a thin file: also in its file system) and restart its node; if that much is free, it is too scattered, so drain the disk and reformat it",
             };
             Some(format!(
                 "disk {} has no log yet, so it writes more slowly and holds fewer thin volumes: {remedy}",

@@ -52,7 +52,7 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
 pub(super) fn check_names(state: &State, id: &str, work: &Work) -> Result<(), Refused> {
     if describe(work).2.split('.').next() == Some(&scratch_volume(id)) {
         return Err(Refused::Invalid(format!(
-            "task {id} needs this name for its scratch volumes: draw a random id"
+            "task {id} needs this name for its scratch volumes: use a random id"
         )));
     }
     let name = match work {

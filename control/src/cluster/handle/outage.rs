@@ -49,7 +49,7 @@ pub(crate) fn why_uncertain(state: &State, reported: &Reported, disk: Disk) -> O
         return (!is_dead).then(|| {
             ErrorCode::NodeLate.because(format!(
                 "node {name} does not answer, and may only be slow. Try again: the cluster knows within seconds whether a node is dead. If this \
-                 does not change, end the node's process first"
+                 does not change, stop the node's process first"
             ))
         });
     };
@@ -58,7 +58,7 @@ pub(crate) fn why_uncertain(state: &State, reported: &Reported, disk: Disk) -> O
         |disk: &DiskStatus| disk.state == "opening" && (disk.uuid.is_empty() || disk.uuid == uuid);
     status.disks.iter().any(may_be_this_disk).then(|| {
         format!(
-            "node {name} is still opening its disks. Try again; if that does not end, pull the disk out, or end the node's process"
+            "node {name} is still opening its disks. Try again; if that does not end, pull the disk out, or stop the node's process"
         )
         .into()
     })

@@ -62,7 +62,7 @@ impl Recorded {
                 }
                 Some(NodeHealth::Down | NodeHealth::Out) if self.lost.insert(name.clone()) => {
                     let planned = if node.maintenance { " (in maintenance)" } else { "" };
-                    let text = format!("node {name}{planned} does not answer, and its lease is over");
+                    let text = format!("node {name}{planned} does not answer, and its lease has expired");
                     found.push((EventKind::NodeLost, name.clone(), text));
                 }
                 _ => {}

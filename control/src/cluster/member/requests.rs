@@ -105,7 +105,7 @@ impl Member {
             && unibody_dataplane::disk::driver::device_name(path).is_none()
         {
             return Err(NodeError::Wrong(format!(
-                "{} is a relative path, and the node's working directory may differ from yours: give the whole path",
+                "{} is a relative path, and the node's working directory may differ from yours: give the absolute path",
                 path.display()
             )));
         }

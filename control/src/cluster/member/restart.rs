@@ -113,7 +113,7 @@ impl Member {
             return Err(format!("VM {vm} is being started, stopped or moved: try again"));
         }
         if state.running_drill().is_some() {
-            return Err("a drill runs: wait for its end".into());
+            return Err("a drill is running: wait for it to finish".into());
         }
         if !self.agent.is_current || self.restart.held_at.is_some() {
             return Err("the node is still starting: try again".into());
@@ -148,7 +148,7 @@ impl Member {
             check_program(&program, cluster.view().state.format)?;
             // The election would be part of the pause.
             if cluster.is_leader() && cluster.status().voters.len() > 1 && !cluster.resign() {
-                return Err("no other node has taken the lead: try again".into());
+                return Err("no other node has become the leader: try again".into());
             }
             cluster
                 .renew_lease()

@@ -56,7 +56,7 @@ impl Member {
             // The whole cluster is being stopped, and this is one of the last nodes. No majority is left that could
             // mark the replicas of the other nodes as stale.
             tracing::warn!(
-                "no majority of the nodes answers, so the node ends as if it had crashed: no data is lost"
+                "no majority of the nodes answers, so the node exits as if it had crashed: no data is lost"
             );
             return Ok(());
         }

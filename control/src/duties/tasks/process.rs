@@ -75,7 +75,7 @@ pub(crate) async fn run(
                 other => other.into_iter().for_each(&mut hear),
             }
         }
-        Err("its process has ended without a result: see the log of its node".into())
+        Err("its process exited without a result: see the log of its node".into())
     };
     tokio::select! {
         outcome = listen => outcome,

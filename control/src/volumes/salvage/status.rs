@@ -94,7 +94,7 @@ fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
     let of_state = state.with_bases(&status.name).find_map(|(key, volume)| {
         let (chunks, then) = match (&volume.salvage.buried, &volume.salvage.lost) {
             (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", shell_word(&status.name))),
-            (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` ends this notice")),
+            (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` clears this notice")),
             _ => return None,
         };
         let it = if key == status.name { "it".into() } else { format!("its base {key}") };

@@ -43,7 +43,7 @@ impl Cutting {
             true => {
                 let (versions, pause) = self.cutter.cut(STABLE_TIMEOUT).map_err(|error| match error {
                     CutError::NotServed => NOT_SERVED.to_owned(),
-                    CutError::NotStable => format!("the present state cannot be kept, because {error}"),
+                    CutError::NotStable => format!("the current state cannot be kept, because {error}"),
                 })?;
                 tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
                 versions

@@ -37,7 +37,7 @@ pub(crate) struct BackupArgs {
     node: NodeArgs,
     #[command(flatten)]
     repository: RepositoryArgs,
-    /// The name is that of a volume, even if there is a VM with this name.
+    /// Treat the name as a volume, even if there is a VM with this name.
     #[arg(long, global = true)]
     volume: bool,
     #[command(subcommand)]
@@ -46,7 +46,7 @@ pub(crate) struct BackupArgs {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up a volume, or a VM with all its disks at one instant. The first run makes the repository.
+    /// Back up a volume, or a VM with all its disks at one instant. The first run creates the repository.
     Run {
         /// The VM or volume.
         name: String,
@@ -79,7 +79,7 @@ enum BackupCommand {
         #[command(flatten)]
         detach: DetachArgs,
     },
-    /// Back up regularly, and keep so many backups of each kind. Without a number, show schedules and their last runs.
+    /// Back up regularly, and keep a given number of backups of each kind. Without a number, show schedules and their last runs.
     Schedule(ScheduleArgs),
     /// Remove a backup from its repository, and free its space.
     Forget {
@@ -93,7 +93,7 @@ enum BackupCommand {
         #[command(flatten)]
         detach: DetachArgs,
     },
-    /// Open or make the repository at --to, and have the node keep its password. Operators and the web console can then use it.
+    /// Open or create the repository at --to, and have the node keep its password. Operators and the web console can then use it.
     Connect,
     /// Have the node drop the password and the schedules of a repository. Its backups stay.
     Disconnect,
@@ -115,7 +115,7 @@ struct ScheduleArgs {
     /// How many weekly backups to keep.
     #[arg(long, value_name = "N", requires = "name")]
     weekly: Option<u16>,
-    /// End the schedule. Its backups stay.
+    /// Remove the schedule. Its backups stay.
     #[arg(long, requires = "name", conflicts_with_all = ["hourly", "daily", "weekly"])]
     off: bool,
 }
@@ -159,10 +159,10 @@ struct RestoreArgs {
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,
-    /// On a node by itself: serve the volume at this vhost-user socket.
+    /// On a standalone node: serve the volume at this vhost-user socket.
     #[arg(long)]
     socket: Option<PathBuf>,
-    /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is named.
+    /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is listed.
     #[arg(long)]
     salvage: bool,
 }

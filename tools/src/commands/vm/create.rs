@@ -70,10 +70,10 @@ pub(crate) struct CreateArgs {
     /// The user who may log in, and become root.
     #[arg(long, default_value = unibody_vmm_adapter::USER, value_parser = flags::name)]
     user: String,
-    /// The guest's name [default: that of the VM].
+    /// The guest's host name [default: the VM's name].
     #[arg(long, value_parser = flags::name)]
     hostname: Option<String>,
-    /// User data for cloud-init: a script, a file that begins with #cloud-config, or a MIME message of several.
+    /// User data for cloud-init: a script, a file that begins with #cloud-config, or a multipart MIME message.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     /// Boot by UEFI.

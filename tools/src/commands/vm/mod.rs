@@ -61,18 +61,18 @@ enum VmCommand {
         #[arg(long)]
         start: bool,
     },
-    /// Move a running VM to another node. Its guest goes on there after a short pause, or where it is if that fails.
+    /// Live-migrate a VM to another node, with a short pause. If the migration fails, the VM keeps running on the source.
     #[command(visible_alias = "migrate")]
     Move(moves::MoveArgs),
-    /// Limit the requests or the bytes a second of each volume that a VM has now.
+    /// Limit the IOPS or bandwidth of each volume that a VM has now.
     Limit(super::limit::LimitArgs),
-    /// Log in to a guest with ssh, by way of any node.
+    /// Log in to a guest with ssh, through any node.
     Ssh(remote::SshArgs),
     /// Serve the screen of a VM at a local port, for a VNC viewer.
     Vnc(remote::VncArgs),
     /// Connect the standard input and output to a TCP port of a guest.
     Connect(remote::ConnectArgs),
-    /// Type into the guest's first serial port, and see what it writes. Ctrl-] ends that.
+    /// Connect to the guest's serial console (its first serial port). Ctrl-] disconnects.
     Console {
         /// Name of the VM.
         name: String,
@@ -87,7 +87,7 @@ enum VmCommand {
         /// In a cluster: the node that is to run it [default: one that has room].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
-        /// In a cluster: do not ask if the VM loses volumes by the new definition.
+        /// In a cluster: do not ask if the new definition removes volumes from the VM.
         #[arg(long)]
         force: bool,
     },
@@ -99,7 +99,7 @@ enum VmCommand {
         /// on its node].
         #[arg(long)]
         vmm: Option<VmmKind>,
-        /// Do not ask if the VM loses volumes by the new definition.
+        /// Do not ask if the new definition removes volumes from the VM.
         #[arg(long)]
         force: bool,
     },
@@ -129,7 +129,7 @@ enum VmCommand {
         #[arg(long, requires = "volumes")]
         snapshots: bool,
     },
-    /// Shut a VM down, and start it again with its present definition.
+    /// Shut a VM down, and start it again with its current definition.
     Reboot {
         /// Its name.
         name: String,
@@ -143,7 +143,7 @@ enum VmCommand {
         #[command(flatten)]
         guest: GuestTimeout,
     },
-    /// End a VM at once, without a shutdown of its guest.
+    /// Kill a VM immediately, without shutting down its guest.
     Kill {
         /// Its name.
         name: String,
@@ -160,7 +160,7 @@ enum VmCommand {
         /// Its name.
         name: String,
     },
-    /// Let the virtual CPUs of a paused VM run again.
+    /// Resume a paused VM.
     Resume {
         /// Its name.
         name: String,
@@ -169,9 +169,9 @@ enum VmCommand {
     AddVolume {
         /// Its name.
         name: String,
-        /// The volume. On a node by itself: a name for it in the VM.
+        /// The volume. On a standalone node: a name for it in the VM.
         volume: String,
-        /// On a node by itself: the volume's socket.
+        /// On a standalone node: the volume's socket.
         socket: Option<PathBuf>,
         /// Number of virtqueues [default: as many as the VM's other volumes have].
         #[arg(long)]
@@ -348,7 +348,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             out.done("", &json!({ "vm": name, "paused": false }))?;
         }
         VmCommand::AddVolume { socket: None, .. } => bail!(
-            "on a node by itself the volume's socket is needed: `unibody vm add-volume NAME VOLUME SOCKET`"
+            "on a standalone node the volume's socket is needed: `unibody vm add-volume NAME VOLUME SOCKET`"
         ),
         VmCommand::AddVolume {
             name,
@@ -529,7 +529,7 @@ fn is_known(client: &Client, word: &Path) -> Result<bool> {
     };
     let known = client.status()?.vms.iter().any(|vm| vm.name == name);
     if known {
-        eprintln!("unibody: {name} is taken for the name of a defined VM; write ./{name} for the file");
+        eprintln!("unibody: {name} is treated as the name of a defined VM; write ./{name} for the file");
     }
     Ok(known)
 }

@@ -17,13 +17,13 @@ pub(super) struct MoveArgs {
     /// The target node [default: the one with the most free memory].
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// The most bytes a second while the guest runs, as in 500M [default: half of the speed of the node's interface].
+    /// Maximum bytes per second while the guest runs, as in 500M [default: half of the speed of the node's interface].
     #[arg(long, value_parser = parse_size, value_name = "SIZE")]
     bandwidth: Option<u64>,
-    /// Give up if the guest has stood still for so many milliseconds before the target has all of it [default: 2000].
+    /// Abort if the guest has been paused for this many milliseconds before the target has all its state [default: 2000].
     #[arg(long, value_name = "MS")]
     pause_max: Option<u32>,
-    /// End the VM's present move. It stays on its node.
+    /// Cancel the migration in progress. The VM stays on its node.
     #[arg(long, conflicts_with_all = ["to", "bandwidth", "pause_max"])]
     cancel: bool,
 }

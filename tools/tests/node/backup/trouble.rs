@@ -114,7 +114,7 @@ fn nothing_is_removed_while_another_program_has_a_lock() {
     signal(&run, Signal::CONT);
     let lost = run.wait_with_output().unwrap();
     assert!(
-        String::from_utf8_lossy(&lost.stderr).contains("taken the lock"),
+        String::from_utf8_lossy(&lost.stderr).contains("lock as stale"),
         "{lost:?}"
     );
     assert_eq!(scene.files("snapshots"), backups);

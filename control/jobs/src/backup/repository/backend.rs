@@ -97,7 +97,7 @@ impl Backend {
         let name = name.as_ref().context("the repository is not locked")?;
         ensure!(
             self.storage.size((LOCKS, name))?.is_some(),
-            "another program has taken the lock of the repository for stale: check the clocks, and try again"
+            "another program has treated the repository's lock as stale: check the clocks, and try again"
         );
         Ok(())
     }
@@ -106,8 +106,7 @@ impl Backend {
     pub(super) fn check_reachable(&self) -> Result<()> {
         self.caller.check()?;
         let size = self.storage.size(("", CONFIG))?;
-        size.map(drop)
-            .context("the repository is out of reach: try again")
+        size.map(drop).context("the repository is unreachable: try again")
     }
 
     /// The library's error as one line.

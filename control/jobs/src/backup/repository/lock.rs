@@ -207,7 +207,7 @@ impl Lock {
             };
             ensure!(
                 Instant::now() < end,
-                "{other} has locked the repository for hours: try again when it has ended"
+                "{other} has locked the repository for hours: try again when it has finished"
             );
             if pauses == 1 {
                 backend

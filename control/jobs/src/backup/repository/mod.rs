@@ -361,7 +361,7 @@ impl Repository {
         if let Err(why) = index.files(&backup).and_then(|files| check(&index, &files)) {
             self.disown_damage(&index)?;
             return Err(
-                why.context("the new backup has met damage in the repository, and was dropped: run it again")
+                why.context("the new backup found damage in the repository, and was dropped: run it again")
             );
         }
         let (id, content) = run.snapshot.context("the backup was not finished")?;

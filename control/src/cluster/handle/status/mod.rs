@@ -294,7 +294,7 @@ pub(crate) fn vms(state: &State, reported: Option<&Reported>) -> Vec<VmSummary> 
                     && let Some(last) = record.failed_to_vacate(crate::clock::now())
                     && let MoveOutcome::Kept(why) = &last.outcome
                 {
-                    summary.error = Some(format!("it could not be moved alive: {why}"));
+                    summary.error = Some(format!("it could not be live-migrated: {why}"));
                     summary.unmovable = state.nodes[&node].live_only && last.repeats + 1 >= vacate::ATTEMPTS;
                 }
             }
@@ -318,7 +318,7 @@ fn on_silent_node(state: &State, vm: &Vm, node: NodeId) -> String {
                 "{seconds} s after its last lease the VM is cut off from the network, and then taken from it"
             )
         }
-        (Some(_), _) => "The VM is taken from it when its lease is over".into(),
+        (Some(_), _) => "The VM is taken from it when its lease has expired".into(),
         (None, _) => {
             let why = match (vm.ha, state.nodes.len() < HA_NODES_MIN) {
                 (false, _) => "it has `ha = false`",

@@ -46,7 +46,7 @@ fn two_nodes(state: &State, voters: &[NodeId]) -> Option<String> {
     let voters: Vec<_> = voters.iter().map(|voter| name_of(state, *voter)).collect();
     (state.nodes.len() == 2 && !voters.is_empty()).then(|| {
         format!(
-            "two nodes do not survive the loss of {}: the other has no majority then, so nothing fails over, and writes to mirrored volumes wait. VMs with a network never fail over by themselves. Add a third node, or a witness with `unibody node join --witness`",
+            "two nodes do not survive the loss of {}: the other has no majority then, so nothing fails over, and writes to mirrored volumes wait. VMs with a network never fail over automatically. Add a third node, or a witness with `unibody node join --witness`",
             voters.join(" or ")
         )
     })

@@ -231,7 +231,7 @@ impl Move<'_> {
     fn finish(&self, note: &Note, resumed: Option<Result<(), String>>) -> Result<(), String> {
         if let Some(Err(why)) = &resumed {
             self.record(format!(
-                "the guest of VM {} can not go on after a move, and starts anew: {why}",
+                "the guest of VM {} cannot resume after a migration, and is restarted: {why}",
                 self.name
             ));
         }

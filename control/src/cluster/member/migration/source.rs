@@ -313,7 +313,7 @@ impl<'a> Source<'a> {
         }
         match stopped.is_some_and(|since| since.elapsed() > self.pause_max()) {
             true => Err(format!(
-                "the guest would have stood still for more than {} ms: try again, or raise --pause-max",
+                "the guest would have been paused for more than {} ms: try again, or raise --pause-max",
                 self.open.order.pause_max_ms
             )),
             false => Ok(()),
