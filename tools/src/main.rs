@@ -170,7 +170,7 @@ fn main() -> ExitCode {
     };
     result.unwrap_or_else(|error| {
         if json {
-            let (code, error) = (ErrorCode::of(&error), format!("{error:#}"));
+            let (code, error) = (ErrorCode::of_process(&error), format!("{error:#}"));
             output::tell(serde_json::json!(Problem { error, code }));
         }
         eprintln!("unibody: {error:#}");

@@ -16,7 +16,12 @@ pub(crate) fn measure(bench: &Bench) {
 }
 
 fn on_cores(bench: &Bench, cores: &str) {
-    let plan = Plan::with(&["--cores", cores, "--log", "unibody_control::volumes::snapshots=debug"]);
+    let plan = Plan::with(&[
+        "--cores",
+        cores,
+        "--log",
+        "unibody_control::volumes::snapshots=debug",
+    ]);
     let node = Plan { disk: "8G", ..plan }.start(1, 1);
     let run = |line: &str| node.run(1, &words(line));
     let file = node.str("vm.toml");

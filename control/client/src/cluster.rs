@@ -129,6 +129,7 @@ impl Client {
         if !is_success {
             bail!(serde_json::from_str::<Problem>(&body).unwrap_or_else(|_| body.into()));
         }
+        crate::problem::HAS_CHANGED.fetch_or(!method.is_safe(), std::sync::atomic::Ordering::Relaxed);
         let text = if body.is_empty() { "null" } else { &body };
         serde_json::from_str(text).context(
             "the answer of the node can not be read: do the node and this program have the same version?",
@@ -191,7 +192,18 @@ impl Client {
             Some(node) => node.to_owned(),
             None => node_for(self.status()?, request)?,
         };
-        self.post(&path("nodes", &node, "/command"), request)
+        let answer = self
+            .request(ureq::Agent::post, &path("nodes", &node, "/command"))
+            .send_json(request);
+        // It is a POST either way, but a read has the effects of a GET.
+        self.answer(
+            if request.only_reads() {
+                Method::GET
+            } else {
+                Method::POST
+            },
+            answer,
+        )
     }
 
     /// What volumes and VMs have used so far.

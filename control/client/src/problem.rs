@@ -1,6 +1,11 @@
 //! The error of a request, and the code by which a program tells "later" from "no".
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use serde::{Deserialize, Deserializer, Serialize};
+
+/// Whether a node has accepted a change from this process.
+pub(crate) static HAS_CHANGED: AtomicBool = AtomicBool::new(false);
 
 /// The errors that say nothing about whether the request is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +23,14 @@ impl ErrorCode {
     /// The code of the request that has caused an error.
     pub fn of(error: &anyhow::Error) -> Option<Self> {
         error.downcast_ref::<Problem>()?.code
+    }
+
+    /// The code of a whole command, whose earlier requests may have changed something.
+    pub fn of_process(error: &anyhow::Error) -> Option<Self> {
+        Self::of(error).map(|code| match HAS_CHANGED.load(Ordering::Relaxed) {
+            true => ErrorCode::Undecided,
+            false => code,
+        })
     }
 
     /// The code for a request that got no answer.

@@ -69,10 +69,10 @@ pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>
              older copies for `unibody volume salvage`",
             parts(&only_copies)
         );
-        return Err(conflict(why));
+        return Err(lacks_copies(&found.state, &found.reported, why));
     }
     if let Some(why) = why_needed(&found.state, found.disk, |disk| found.is_online(disk)) {
-        return Err(conflict(why));
+        return Err(lacks_copies(&found.state, &found.reported, why));
     }
     api.propose_no_content(Command::DiskOut { disk, lost: false })
         .await
@@ -137,7 +137,16 @@ pub(super) async fn check_copies(api: &Api, state: &Arc<Control>, name: &str) ->
     };
     let online = online(&reported);
     let only_copies = state.alone_on(disk, |disk| online.contains(&disk.to_string()));
-    last_copies(state, only_copies).map_or(Ok(()), |why| Err(conflict(why)))
+    last_copies(state, only_copies).map_or(Ok(()), |why| Err(lacks_copies(state, &reported, why)))
+}
+
+/// A refusal for lack of other copies. It is temporary while a node that may have them is only late.
+fn lacks_copies(state: &Control, reported: &Reported, error: String) -> Failure {
+    let code = state
+        .disks
+        .keys()
+        .find_map(|&disk| why_uncertain(state, reported, disk)?.code);
+    conflict(unibody_client::api::Problem { error, code })
 }
 
 /// Finds a disk of this node by its name, if it is in service and is being emptied because it was removed or slow.
@@ -244,9 +253,9 @@ impl KnownDisk {
                 continue;
             }
             if let Some(why) = why_uncertain(state, &self.reported, disk) {
-                return Err(conflict(format!(
+                return Err(conflict(why.reworded(format!(
                     "it is not known whether disk {disk} can be read, and it may have newer data: {why}"
-                )));
+                ))));
             }
             absent.push(AbsentDisk {
                 disk: disk.0,

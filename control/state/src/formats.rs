@@ -1,5 +1,8 @@
 //! The formats of the control state, and what each has added.
 
+#[cfg(doc)]
+use crate::{Command, State};
+
 /// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
 /// started in it.
 pub const FORMAT_OLDEST: u32 = 6;

@@ -27,9 +27,13 @@ impl Owned {
 
     /// The same. Also returns the lines that it prints.
     pub fn spawn(command: &mut Command) -> (Self, impl Iterator<Item = String> + use<>) {
-        let mut server = Owned::server(command.stdout(Stdio::piped()));
-        let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-        (server, lines.map_while(Result::ok))
+        Owned::server(command.stdout(Stdio::piped())).with_lines()
+    }
+
+    /// Takes the lines that a process prints to a pipe.
+    pub fn with_lines(mut self) -> (Self, impl Iterator<Item = String> + use<>) {
+        let lines = BufReader::new(self.0.stdout.take().unwrap()).lines();
+        (self, lines.map_while(Result::ok))
     }
 
     /// Starts a node, and waits until it says that it is ready.

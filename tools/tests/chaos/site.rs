@@ -12,7 +12,23 @@ use unibody_harness::{
 };
 
 /// Refusals that the test's own failures cause for a while, beside late nodes and missing majorities.
-const AFTER_FAILURES: &[&str] = &["\"undecided\"", "no node answers at", "try again", "Try again"];
+const AFTER_FAILURES: &[&str] = &[
+    "\"undecided\"",
+    "no node answers at",
+    "try again",
+    "Try again",
+    // Disks are being opened or closed.
+    "is in service",
+    "is not in service",
+    "no other copy of",
+    "best copy",
+    "best remaining copy",
+    // The node has not noticed yet that a guest has gone.
+    "is in use",
+    // The status does not show the effect of an earlier attempt yet.
+    "there is no disk",
+    "there is no volume",
+];
 
 /// The time for anything that has to happen. It is longer than the longest wait of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(180);

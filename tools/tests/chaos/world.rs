@@ -197,14 +197,7 @@ impl World {
 
     /// Repeats a command that works only once, until it is accepted or its effect shows.
     pub(super) fn order(&mut self, line: &str, is_done: impl Fn(&Value) -> bool) {
-        /// The node has not noticed yet that a guest has gone, or the status does not show the effect yet.
-        const LAGGING: &[&str] = &[
-            "is in use",
-            "is in service",
-            "there is no disk",
-            "there is no volume",
-        ];
-        self.until(line, |w| is_done(&w.status) || w.site.attempt(line, LAGGING));
+        self.until(line, |w| is_done(&w.status) || w.site.attempt(line, &[]));
     }
 
     /// Waits until all nodes and disks are in service, and all volumes have their full redundancy.

@@ -182,6 +182,21 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
 }
 
 #[test]
+fn the_code_of_an_error_says_whether_the_command_has_changed_something() {
+    use unibody_client::api::ErrorCode;
+    let mut cluster = Plan::with(&[]).start(1, 0);
+    let client = unibody_client::Client::new(&cluster.address(1), &cluster.token(&["--api"]));
+    client.drain_node("n1", false, false).unwrap();
+    cluster.kill(1);
+    let error = client.status().unwrap_err();
+    assert_eq!(ErrorCode::of(&error), Some(ErrorCode::NodeLate));
+    assert_eq!(ErrorCode::of_process(&error), Some(ErrorCode::Undecided));
+    let output = cluster.command(1, &["status", "--json"]).output().unwrap();
+    let problem: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(problem["code"], "node-late");
+}
+
+#[test]
 fn all_nodes_are_killed_at_once() {
     let cluster = begin_on_loopback(3, 3);
     let load = Load::start(&cluster);

@@ -2,7 +2,7 @@
 
 mod alerts;
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -28,7 +28,11 @@ fn the_link_of_the_demo_logs_in_and_shows_the_load() {
         }
     }
     let place = Place::new();
-    let (demo, mut lines) = Owned::spawn(program().args(["demo", "--web", "--dir", &place.str("demo")]));
+    let demo = program()
+        .args(["demo", "--web", "--dir", &place.str("demo")])
+        .stdout(Stdio::piped())
+        .spawn();
+    let (demo, mut lines) = Owned::new(demo.unwrap()).with_lines();
     let (_demo, link) = (
         Demo(demo),
         lines

@@ -12,6 +12,8 @@ const MAY_LACK: &[&str] = &[
     "Cloud Hypervisor",
     "cloud-hypervisor",
     "SPDK",
+    "minio",
+    "two cores",
     "be polled",
     "Linux 6.6",
     "no direct I/O",

@@ -141,7 +141,7 @@ pub(super) fn until_forgotten(w: &mut World, old: &Disk, id: &str) {
     w.until_with_room("the old disk is forgotten", |w| {
         let disk = each(&w.status["disks"]).find(|disk| disk["uuid"] == id);
         if disk.is_some_and(|disk| disk["state"] != "online" && disk["replicas"] == 0) {
-            w.site.ask(&format!("disk remove {id}")).ok();
+            w.site.attempt(&format!("disk remove {id}"), &[]);
         }
         disk.is_none()
     });

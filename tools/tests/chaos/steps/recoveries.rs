@@ -72,7 +72,8 @@ pub(super) fn salvage(w: &mut World) -> Outcome {
             !is_served(volume) || !volume["unreadable"].is_null() || !volume["damage"].is_null()
         });
         for name in &names {
-            w.site.ask(&format!("volume salvage {name} --yes")).ok();
+            w.site
+                .attempt(&format!("volume salvage {name} --yes"), &["nothing to salvage"]);
         }
         names.is_empty()
     });
