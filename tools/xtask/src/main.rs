@@ -188,7 +188,11 @@ fn compile(tier: Tier) -> Result<()> {
         let list = output(&mut install::nextest(&format!(
             "list {ALL} {targets} --run-ignored all --message-format oneline"
         ))?)?;
-        select::check(&list, &fs::read_to_string(".config/nextest.toml")?)
+        select::check(
+            &list,
+            &tiers::LISTS.concat(),
+            &fs::read_to_string(".config/nextest.toml")?,
+        )
     })
 }
 

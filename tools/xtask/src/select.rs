@@ -7,7 +7,6 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::step::output;
-use crate::tiers::LISTS;
 
 const TREE: &[&str] = &["unibody-tests::docs"];
 const COMMANDS: &[&str] = &[
@@ -130,10 +129,10 @@ pub(crate) fn filter<'a>(selectors: impl IntoIterator<Item = &'a &'a str>) -> St
     )
 }
 
-/// Checks that each selector here and in the tiers, and each `test(...)` in nextest's `config`, matches one of the tests in `list`.
-pub(crate) fn check(list: &str, config: &str) -> Result<()> {
+/// Checks that each selector here and in `more`, and each `test(...)` in nextest's `config`, matches one of the tests in `list`.
+pub(crate) fn check(list: &str, more: &[&str], config: &str) -> Result<()> {
     let rows = AFFECTED.iter().flat_map(|(_, groups)| groups.concat());
-    let selectors = rows.chain(TREE.iter().copied()).chain(LISTS.concat());
+    let selectors = rows.chain(TREE.iter().copied()).chain(more.iter().copied());
     let mut dead: BTreeSet<_> = selectors
         .filter(|selector| !list.lines().any(|line| line.starts_with(selector)))
         .collect();
@@ -202,9 +201,10 @@ mod tests {
         let rows = AFFECTED.iter().flat_map(|(_, groups)| groups.concat());
         let list = rows
             .chain(TREE.iter().copied())
-            .chain(LISTS.concat())
+            .chain(["x debian::"])
             .collect::<Vec<_>>()
             .join("\n");
+        let check = |list: &str, config| check(list, &["x debian::"], config);
         check(&list, "test(/^node::/) | test(seeds_that)").unwrap();
         assert!(check(&list, "test(/^seeds_that/)").is_err());
         assert!(check(&list, "test(gone)").is_err());
