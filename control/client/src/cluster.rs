@@ -7,7 +7,6 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use ureq::http::Method;
 
 use crate::api::{
     Attached, ClusterStatus, DiskSummary, Drain, ErrorCode, EventRecord, FailOver, GivenUp, Maintenance,
@@ -101,7 +100,7 @@ impl Client {
 
     fn answer<T: DeserializeOwned>(
         &self,
-        method: Method,
+        is_change: bool,
         answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
     ) -> Result<T> {
         if let Err(ureq::Error::Io(error)) = &answer
@@ -109,7 +108,7 @@ impl Client {
         {
             bail!("the node at {} can not be used: {why}", self.address);
         }
-        let code = ErrorCode::unanswered(!method.is_safe() && !answer.as_ref().is_err_and(is_unsent));
+        let code = ErrorCode::unanswered(is_change && !answer.as_ref().is_err_and(is_unsent));
         let mut answer = answer.with_context(|| {
             code.because(format!(
                 "no node answers at {}: start it with `unibody node run`, or name another one with --api",
@@ -129,7 +128,7 @@ impl Client {
         if !is_success {
             bail!(serde_json::from_str::<Problem>(&body).unwrap_or_else(|_| body.into()));
         }
-        crate::problem::HAS_CHANGED.fetch_or(!method.is_safe(), std::sync::atomic::Ordering::Relaxed);
+        crate::problem::HAS_CHANGED.fetch_or(is_change, std::sync::atomic::Ordering::Relaxed);
         let text = if body.is_empty() { "null" } else { &body };
         serde_json::from_str(text).context(
             "the answer of the node can not be read: do the node and this program have the same version?",
@@ -137,26 +136,23 @@ impl Client {
     }
 
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.answer(Method::GET, self.request(ureq::Agent::get, path).call())
+        self.answer(false, self.request(ureq::Agent::get, path).call())
     }
 
     pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.answer(
-            Method::POST,
-            self.request(ureq::Agent::post, path).send_json(body),
-        )
+        self.answer(true, self.request(ureq::Agent::post, path).send_json(body))
     }
 
     pub(crate) fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.answer(Method::PUT, self.request(ureq::Agent::put, path).send_json(body))
+        self.answer(true, self.request(ureq::Agent::put, path).send_json(body))
     }
 
     pub(crate) fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.answer(Method::DELETE, self.request(ureq::Agent::delete, path).call())
+        self.answer(true, self.request(ureq::Agent::delete, path).call())
     }
 
     pub(crate) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<()> {
-        self.answer(Method::PUT, self.request(ureq::Agent::put, path).send(bytes))
+        self.answer(true, self.request(ureq::Agent::put, path).send(bytes))
     }
 
     pub(crate) fn get_bytes(&self, path: &str) -> Result<Vec<u8>> {
@@ -164,7 +160,7 @@ impl Client {
             Ok(answer) if answer.status().is_success() => {
                 Ok(answer.into_body().with_config().limit(ANSWER_MAX).read_to_vec()?)
             }
-            failed => self.answer(Method::GET, failed),
+            failed => self.answer(false, failed),
         }
     }
 
@@ -195,15 +191,7 @@ impl Client {
         let answer = self
             .request(ureq::Agent::post, &path("nodes", &node, "/command"))
             .send_json(request);
-        // It is a POST either way, but a read has the effects of a GET.
-        self.answer(
-            if request.only_reads() {
-                Method::GET
-            } else {
-                Method::POST
-            },
-            answer,
-        )
+        self.answer(!request.only_reads(), answer)
     }
 
     /// What volumes and VMs have used so far.
@@ -429,7 +417,7 @@ impl Client {
                 &mut answer.into_body().into_reader(),
                 &mut std::io::sink(),
             )?),
-            failed => self.answer(Method::GET, failed),
+            failed => self.answer(false, failed),
         }
     }
 
