@@ -116,7 +116,7 @@ fn run_phases(tier: Tier, environment: &Environment) -> Result<()> {
             "run {ALL} {} --cargo-quiet --profile {profile} -j {at_once} --no-fail-fast --no-tests=pass",
             tier.targets()
         ))?;
-        nextest.args(["-E", &format!("{selected} & {filter}")]);
+        nextest.args(["--success-output=never", "-E", &format!("{selected} & {filter}")]);
         nextest.envs(environment.clone()).env("UNIBODY_TIMES", &times);
         fs::remove_file(&junit).ok();
         outcome = outcome.and(step(phase, || run(&mut nextest)));
