@@ -105,8 +105,8 @@ pub struct Alone {
     hanging: BTreeMap<VolumeIndex, Option<String>>,
     /// The number of replicas for which their disks had no space, and when they were last offered other disks.
     without_space: (u64, Instant),
-    /// The number of the state for which columns and classes were last planned, and when.
-    layouts_followed: (u64, Instant),
+    /// The view for which columns were last placed, and when moves to classes were last planned.
+    layouts_followed: (std::sync::Weak<crate::state_store::View>, Instant),
     socket: Option<socket::ControlSocket>,
 }
 
@@ -141,7 +141,7 @@ impl Alone {
             unserved: BTreeMap::new(),
             hanging: BTreeMap::new(),
             without_space: (0, Instant::now()),
-            layouts_followed: (0, Instant::now()),
+            layouts_followed: (Default::default(), Instant::now()),
             socket: None,
         };
         node.open_disks()?;

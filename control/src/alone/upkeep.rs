@@ -2,6 +2,7 @@
 //! that were replaced or are full, columns are placed, and older copies of disks are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use unibody_client::text::chain;
@@ -83,11 +84,12 @@ impl Alone {
     /// Places columns, and moves them and replicas to their classes.
     fn follow_layouts(&mut self, now: Instant) {
         let (view, disks) = (self.store.view(), &self.agent.disks);
-        let (state, (applied, at)) = (&*view.state, self.layouts_followed);
-        if view.applied == applied && now < at + CHECK_INTERVAL || !disks.has_caught_up() {
+        let (state, (seen, at)) = (&*view.state, &self.layouts_followed);
+        let is_due = now >= *at + CHECK_INTERVAL;
+        if seen.as_ptr() == Arc::as_ptr(&view) && !is_due || !disks.has_caught_up() {
             return;
         }
-        self.layouts_followed = (view.applied, now);
+        self.layouts_followed = (Arc::downgrade(&view), if is_due { now } else { *at });
         if state.volumes.values().any(|volume| {
             volume.is_coded
                 || volume
@@ -116,7 +118,9 @@ impl Alone {
                     .filter(is_ours)
                     .collect::<Vec<_>>(),
             );
-            self.decide(&balancing::plan(&self.state(), &observed));
+            if is_due {
+                self.decide(&balancing::plan(&self.state(), &observed));
+            }
         }
     }
 
@@ -147,7 +151,7 @@ impl Alone {
             Err(error) => vec![chain(&error)],
         };
         failures.iter().for_each(|why| tracing::warn!("{why}"));
-        if !std::sync::Arc::ptr_eq(&self.store.view(), &self.agent.view) {
+        if !Arc::ptr_eq(&self.store.view(), &self.agent.view) {
             self.handle.0.wake();
         }
         failures.is_empty()

@@ -166,6 +166,15 @@ fn snapshots_clones_and_backups_have_the_data_of_stripes() {
     }
 }
 
+/// Without them a fast writer fills the disks with mirrors.
+#[test]
+fn a_new_volume_has_its_columns_before_its_first_write() {
+    let scene = Scene::new(&["ssd"; 3]);
+    fill(&scene.make("volume create v --size 128M --code 2+1"), "1");
+    let notes = scene.node.status()["volumes"][0]["layout"]["notes"].to_string();
+    assert!(!notes.contains("not coded"), "{notes}");
+}
+
 #[test]
 fn more_is_written_than_mirrors_would_hold() {
     let scene = Scene::new(&["ssd"; 5]);
