@@ -12,14 +12,14 @@ use unibody_harness::{
     yielding_on_core_1,
 };
 
-/// The name of each load, its options, and the goal beside fio. A load without a goal is only counted.
-const WORKS: [(&str, &str, Option<f64>); 6] = [
-    ("read, depth 1", "rw=randread", Some(0.95)),
-    ("read, depth 32", "rw=randread iodepth=32", Some(0.95)),
-    ("write, depth 32", "rw=randwrite iodepth=32", Some(0.8)),
-    ("commit, depth 1", "rw=randwrite fsync=1", Some(0.7)),
-    ("write, depth 1", "rw=randwrite", None),
-    ("write, 100 a second", "rw=randwrite rate_iops=100", None),
+/// The name of each load, its options, and whether fio runs it too. The others are only counted.
+const WORKS: [(&str, &str, bool); 6] = [
+    ("read, depth 1", "rw=randread", true),
+    ("read, depth 32", "rw=randread iodepth=32", true),
+    ("write, depth 32", "rw=randwrite iodepth=32", true),
+    ("commit, depth 1", "rw=randwrite fsync=1", true),
+    ("write, depth 1", "rw=randwrite", false),
+    ("write, 100 a second", "rw=randwrite rate_iops=100", false),
 ];
 
 /// Compares one node on a full disk with raw fio. It needs root, fio and two idle cores.
@@ -90,9 +90,9 @@ fn measure(args: &Args, node: &Node, socket: &str, disk: &FullDisk, raw: &LoopDe
     let device = &disk.device;
     let runs = if args.quick { 1 } else { 5 };
     let mut count_rows = String::new();
-    println!("| IOPS | Unibody | fio | ratio | fio beside a busy core | ratio | goal |");
-    println!("| --- | --- | --- | --- | --- | --- | --- |");
-    for (row, (name, options, goal)) in WORKS.into_iter().enumerate() {
+    println!("| IOPS | Unibody | fio | ratio | fio beside a busy core | ratio |");
+    println!("| --- | --- | --- | --- | --- | --- |");
+    for (row, (name, options, is_compared)) in WORKS.into_iter().enumerate() {
         wait_until_clean(node, socket);
         let options = format!("{options} blockalign={}", if args.dense { "4k" } else { "64k" });
         let (mut ours, mut alone, mut beside) = (Vec::new(), Vec::new(), Vec::new());
@@ -102,7 +102,7 @@ fn measure(args: &Args, node: &Node, socket: &str, disk: &FullDisk, raw: &LoopDe
             let report = job.on_volume(socket);
             requests += report.requests;
             ours.push(report.iops);
-            if goal.is_some() {
+            if is_compared {
                 // What the node still has to write would slow fio down.
                 device.counts_at_rest();
                 alone.push(fio(&job, raw).iops);
@@ -114,10 +114,10 @@ fn measure(args: &Args, node: &Node, socket: &str, disk: &FullDisk, raw: &LoopDe
         std::thread::sleep(Duration::from_secs(2));
         let counts = device.counts_at_rest().since(before);
         count_rows += &format!("| {name} | {} |\n", count_cells(counts, requests));
-        if let Some(goal) = goal {
+        if is_compared {
             let (to_alone, to_beside) = (ratio(&ours, &alone), ratio(&ours, &beside));
             let [ours, alone, beside] = [ours, alone, beside].map(|mut runs| range(&mut runs, 0));
-            println!("| {name} | {ours} | {alone} | {to_alone} | {beside} | {to_beside} | {goal} |");
+            println!("| {name} | {ours} | {alone} | {to_alone} | {beside} | {to_beside} |");
         }
     }
     println!("\n| for each request of Unibody | reads | writes | flushes | KiB written |");

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use unibody_harness::figures::{median, range, ratio};
+use unibody_harness::figures::{range, ratio};
 use unibody_harness::{FullDisk, Job, Node, Place, stdout, words};
 use unibody_jobs::volume_io::Client;
 
@@ -180,10 +180,7 @@ fn neighbours(host: &Host, runs: usize) {
             beside.push(rate);
         }
     }
-    let bound = 3.0 * median(&mut own) + 500.0;
-    println!(
-        "| beside | p99 of the quiet volume, us (target {bound:.0}) | the busy one keeps (target 0.5) |\n| --- | --- | --- |"
-    );
+    println!("| beside | p99 of the quiet volume, us | the busy one keeps |\n| --- | --- | --- |");
     println!("| nothing | {} | |", range(&mut own, 0));
     for ((name, _), [alone, beside, mut p99]) in loads.into_iter().zip(figures) {
         println!("| {name} | {} | {} |", range(&mut p99, 0), ratio(&beside, &alone));
@@ -191,7 +188,7 @@ fn neighbours(host: &Host, runs: usize) {
 }
 
 fn limits(host: &Host) {
-    println!("| limit | reached in 10 s (target 0.95 to 1.05) |\n| --- | --- |");
+    println!("| limit | rate over the limit, in 10 s |\n| --- | --- |");
     for (flags, iops) in [("--iops 500", 500.0), ("--iops 0 --bandwidth 100M", 25_600.0)] {
         host.node.run(&words(&format!("volume limit v {flags}")));
         let report = Job::random("rw=randwrite iodepth=32", BYTES, 10, 1).on_volume(&host.socket);
@@ -201,7 +198,7 @@ fn limits(host: &Host) {
 }
 
 fn encryption(hosts: [&Host; 2], runs: usize) {
-    println!("| work | plain, IOPS | encrypted | ratio (target 0.75) |\n| --- | --- | --- | --- |");
+    println!("| work | plain, IOPS | encrypted | ratio |\n| --- | --- | --- | --- |");
     for options in [
         "rw=randread",
         "rw=randwrite",

@@ -100,23 +100,13 @@ pub(crate) fn measure(args: &Args) -> Result<Vec<String>> {
         }
         drop(idle);
     }
-    let ((share, share_text), (_, control_text)) =
-        (median_and_range(&mut among), median_and_range(&mut control));
-    let ((kib, kib_text), (percent, percent_text)) =
-        (median_and_range(&mut memory), median_and_range(&mut idle_cpu));
-    let verdict = |reached: bool| if reached { "reached" } else { "missed" };
+    let [among, control, memory, idle_cpu] =
+        [among, control, memory, idle_cpu].map(|mut runs| median_and_range(&mut runs).1);
     Ok(vec![
         format!(
-            "| 8 busy at depth 32 among 1,000 devices, random read | % of the 8 alone | {share_text} | {control_text} (8 others alone) | | 95 | {} |\n",
-            verdict(share >= 95.0)
+            "| 8 busy at depth 32 among 1,000 devices, random read | % of the 8 alone | {among} | {control} (8 others alone) | |\n"
         ),
-        format!(
-            "| resident memory of an idle volume with its device attached | KiB | {kib_text} | | | 64 | {} |\n",
-            verdict(kib <= 64.0)
-        ),
-        format!(
-            "| all 1,000 idle | % of a core | {percent_text} | | | 1 | {} |\n",
-            verdict(percent < 1.0)
-        ),
+        format!("| resident memory of an idle volume with its device attached | KiB | {memory} | | |\n"),
+        format!("| all 1,000 idle | % of a core | {idle_cpu} | | |\n"),
     ])
 }

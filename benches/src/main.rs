@@ -69,8 +69,6 @@ struct Row {
     measure: Measure,
     ours: Contender,
     peer: Contender,
-    /// Target for the ratio of Unibody's figure to the peer's: the least ratio, or for latency the greatest.
-    target: f64,
 }
 
 const fn row(
@@ -78,7 +76,6 @@ const fn row(
     load: (&'static str, &'static str, &'static str),
     measure: Measure,
     contenders: (Contender, Contender),
-    target: f64,
 ) -> Row {
     Row {
         name: Cow::Borrowed(name),
@@ -88,7 +85,6 @@ const fn row(
         measure,
         ours: contenders.0,
         peer: contenders.1,
-        target,
     }
 }
 
@@ -107,105 +103,80 @@ const ROWS: &[Row] = &[
         ("randread", "4K", "32"),
         Iops,
         NULL,
-        2.0,
     ),
     row(
         "null, random write, depth 32",
         ("randwrite", "4K", "32"),
         Iops,
         NULL,
-        2.0,
     ),
     row(
         "null, random read, depth 128",
         ("randread", "4K", "128"),
         Iops,
         NULL,
-        2.0,
     ),
     row(
         "null, random write, depth 128",
         ("randwrite", "4K", "128"),
         Iops,
         NULL,
-        2.0,
     ),
-    row(
-        "mem, random read, depth 32",
-        ("randread", "4K", "32"),
-        Iops,
-        MEM,
-        5.0,
-    ),
+    row("mem, random read, depth 32", ("randread", "4K", "32"), Iops, MEM),
     row(
         "mem x 2 copies, random write, depth 32",
         ("randwrite", "4K", "32"),
         Iops,
         MIRROR,
-        3.0,
     ),
     row(
         "mem, sequential read 128 KiB, depth 32",
         ("read", "128K", "32"),
         Bandwidth,
         MEM,
-        2.0,
     ),
     row(
         "mem, sequential write 128 KiB, depth 32",
         ("write", "128K", "32"),
         Bandwidth,
         MEM,
-        2.0,
     ),
-    row(
-        "mem, random read, depth 1",
-        ("randread", "4K", "1"),
-        Latency,
-        MEM,
-        0.2,
-    ),
+    row("mem, random read, depth 1", ("randread", "4K", "1"), Latency, MEM),
     row(
         "mem, random write, depth 1",
         ("randwrite", "4K", "1"),
         Latency,
         MEM,
-        0.2,
     ),
     row(
         "tmpfs file, random read, depth 32",
         ("randread", "4K", "32"),
         Iops,
         TMPFS,
-        0.85,
     ),
     row(
         "tmpfs file, random write, depth 32",
         ("randwrite", "4K", "32"),
         Iops,
         TMPFS,
-        0.85,
     ),
     row(
         "O_DIRECT file, random read, depth 32",
         ("randread", "4K", "32"),
         Iops,
         DISK,
-        0.95,
     ),
     row(
         "O_DIRECT file, random read, depth 32, both cores busy",
         ("randread", "4K", "32"),
         Iops,
         (DISK.0, FioBesideLoop),
-        0.95,
     ),
     row(
         "O_DIRECT file, random write, depth 32",
         ("randwrite", "4K", "32"),
         Iops,
         DISK,
-        0.95,
     ),
 ];
 
@@ -246,7 +217,7 @@ fn spdk_rows() -> Vec<Row> {
             let name = format!("{what}, {rw} {bs}, depth {depth}").into();
             rows.push(Row {
                 name,
-                ..row("", (rw, bs, depth), Iops, contenders, 1.0)
+                ..row("", (rw, bs, depth), Iops, contenders)
             });
         }
     }
@@ -274,14 +245,6 @@ impl Measure {
             .as_f64()
             .with_context(|| format!("no {} in the report", self.unit()))?
             * scale)
-    }
-
-    fn passed(self, ratio: f64, target: f64) -> bool {
-        if self == Latency {
-            ratio <= target
-        } else {
-            ratio >= target
-        }
     }
 }
 
@@ -399,9 +362,8 @@ fn main() -> Result<()> {
     }
     std::fs::create_dir_all(&args.dir)?;
     let wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
-    let mut table = String::from(
-        "| work | unit | Unibody | peer | ratio | target | |\n| --- | --- | --- | --- | --- | --- | --- |\n",
-    );
+    let mut table =
+        String::from("| work | unit | Unibody | peer | ratio |\n| --- | --- | --- | --- | --- |\n");
     let mut results = Vec::new();
     print!("{}\n\n{table}", machine());
     let with_spdk = spdk::program().map_or_else(Vec::new, |_| spdk_rows());
@@ -415,20 +377,17 @@ fn main() -> Result<()> {
         }
         let (our_text, peer_text) = (median_and_range(&mut ours).1, median_and_range(&mut peer).1);
         let (ratio, ratio_text) = median_and_range(&mut ratios);
-        let passed = row.measure.passed(ratio, row.target);
         let mut line = String::new();
         writeln!(
             line,
-            "| {} | {} | {our_text} | {peer_text} ({}) | {ratio_text} | {} | {} |",
+            "| {} | {} | {our_text} | {peer_text} ({}) | {ratio_text} |",
             row.name,
             row.measure.unit(),
             row.peer.name(),
-            row.target,
-            if passed { "reached" } else { "missed" }
         )?;
         print!("{line}");
         table.push_str(&line);
-        results.push(json!({ "row": row.name, "unit": row.measure.unit(), "ours": ours, "peer": peer, "ratios": ratios, "ratio": ratio, "target": row.target, "reached": passed }));
+        results.push(json!({ "row": row.name, "unit": row.measure.unit(), "ours": ours, "peer": peer, "ratios": ratios, "ratio": ratio }));
     }
     if wanted("1,000 devices") {
         for line in devices::measure(&args)? {
@@ -470,11 +429,5 @@ mod tests {
     fn the_text_has_median_minimum_and_maximum() {
         let (median, text) = median_and_range(&mut [300.0, 100.0, 200.0]);
         assert_eq!((median, text.as_str()), (200.0, "200 [100 - 300]"));
-    }
-
-    #[test]
-    fn latency_must_be_below_its_target_and_other_figures_above() {
-        assert!(Latency.passed(0.1, 0.2) && !Latency.passed(0.3, 0.2));
-        assert!(Iops.passed(2.1, 2.0) && !Iops.passed(1.9, 2.0));
     }
 }

@@ -107,10 +107,10 @@ impl<'a> Scene<'a> {
             "another guest's reads while it is coded",
             "us (p99)",
             &during,
-            Some(("before", &before, "at most 1.5")),
+            Some(("before", &before)),
         );
         println!(
-            "| coding beside that guest | MiB/s | {:.1} | | | |",
+            "| coding beside that guest | MiB/s | {:.1} | | |",
             (mib() - first) / begun.elapsed().as_secs_f64()
         );
         let (begun, first) = (Instant::now(), mib());
@@ -118,14 +118,14 @@ impl<'a> Scene<'a> {
             is_done().then_some(())
         });
         println!(
-            "| coding without guests, until all is shed | MiB/s | {:.0} | | | |",
+            "| coding without guests, until all is shed | MiB/s | {:.0} | | |",
             (mib() - first) / begun.elapsed().as_secs_f64()
         );
         self.run("volume set coded --cold-after 3600");
     }
 
-    /// Runs jobs on each in turn, and prints the ratios. Without a target there is no peer.
-    fn compare(&self, work: &str, job: impl Fn(usize) -> Job, [target, peer_target]: [&str; 2]) {
+    /// Runs jobs on each in turn, and prints the ratios.
+    fn compare(&self, work: &str, job: impl Fn(usize) -> Job, with_peer: bool) {
         let [mut coded, mut mirrored, mut theirs]: [Vec<f64>; 3] = Default::default();
         for run in 1..=self.args.runs() {
             // Reactors that share a core adapt to that within a run, so whoever came first after the peer would differ.
@@ -141,13 +141,13 @@ impl<'a> Scene<'a> {
             theirs.extend(
                 self.peer
                     .iter()
-                    .filter(|_| !peer_target.is_empty())
+                    .filter(|_| with_peer)
                     .map(|peer| peer.run(&job).iops),
             );
         }
-        print_row(work, "IOPS", &coded, Some(("mirrors", &mirrored, target)));
+        print_row(work, "IOPS", &coded, Some(("mirrors", &mirrored)));
         if !theirs.is_empty() {
-            print_row(work, "IOPS", &coded, Some(("Vitastor", &theirs, peer_target)));
+            print_row(work, "IOPS", &coded, Some(("Vitastor", &theirs)));
         }
     }
 
@@ -156,18 +156,14 @@ impl<'a> Scene<'a> {
         let before = self.sum("disks", "/counters/reads");
         let requests = args.job("rw=randread", 9).on_volume(&self.coded).requests;
         println!(
-            "| read | device reads | {:.3} | | | 1 |",
+            "| read | device reads | {:.3} | | |",
             (self.sum("disks", "/counters/reads") - before) / requests
         );
-        self.compare(
-            "read, depth 1",
-            |run| args.job("rw=randread", run),
-            ["0.9", "1.5"],
-        );
+        self.compare("read, depth 1", |run| args.job("rw=randread", run), true);
         self.compare(
             "read, depth 32",
             |run| args.job("rw=randread iodepth=32", run),
-            ["0.9", "1.5"],
+            true,
         );
         self.cluster.kill(2);
         args.job("rw=randread", 9).on_volume(&self.coded);
@@ -194,7 +190,7 @@ impl<'a> Scene<'a> {
         self.compare(
             "read of an extent whose node is away, depth 1",
             |_| extent(lost),
-            ["0.4", ""],
+            false,
         );
         self.cluster.restart(2);
         self.cluster.wait_whole(1);
@@ -205,15 +201,11 @@ impl<'a> Scene<'a> {
         let hot = |options: &str, seed| Job::random(options, bytes / 16, seconds, seed);
         // Not in order, or it would count as streamed, and be coded at once.
         Job(format!("rw=randwrite bs=4k iodepth=32 size={}", bytes / 16)).prepare_volume(&self.coded);
-        self.compare(
-            "write to hot data, depth 1",
-            |run| hot("rw=randwrite", run),
-            ["0.95", "3"],
-        );
+        self.compare("write to hot data, depth 1", |run| hot("rw=randwrite", run), true);
         self.compare(
             "write to hot data, depth 32",
             |run| hot("rw=randwrite iodepth=32", run),
-            ["0.95", "3"],
+            true,
         );
         self.run("snapshot take mirrored s");
         // Each run writes to a sixth of the extents of its own part.
@@ -228,7 +220,7 @@ impl<'a> Scene<'a> {
         self.compare(
             "first overwrite (mirrors: after a snapshot), depth 1",
             first,
-            ["0.9", "1.5"],
+            true,
         );
         self.run("snapshot delete mirrored s");
         let all = |run| {
@@ -240,11 +232,7 @@ impl<'a> Scene<'a> {
             )
         };
         all(9).prepare_volume(&self.coded);
-        self.compare(
-            "lasting overwrites of everything, depth 32",
-            all,
-            ["none", "none"],
-        );
+        self.compare("lasting overwrites of everything, depth 32", all, true);
     }
 }
 
@@ -258,7 +246,7 @@ pub(crate) fn measure(dir: &Path, args: &Args, scheme: Scheme) {
         bytes * u64::from(scheme.width()) / u64::from(scheme.data()),
     ]
     .map(|bytes| [(bytes >> 20) as f64]);
-    print_row("space", "MiB", &space, Some(("(k+m)/k", &least, "at most 1.02")));
+    print_row("space", "MiB", &space, Some(("(k+m)/k", &least)));
     let rest = (scene.sum("disks", "/capacity") as u64 * FILL / 100 - scene.taken()) / copies;
     filled(
         &scene.cluster,

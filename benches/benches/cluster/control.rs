@@ -106,36 +106,25 @@ pub(crate) fn measure(dir: &Path, runs: usize) {
         created.push(1e3 * seconds(|| drop(nodes.run(1, &["volume", "create", "big", "--size", "1T"]))));
         nodes.run(1, &["volume", "delete", "big"]);
     }
-    for (name, unit, mut times, target) in [
-        ("volume of 1 TiB created", "ms", created, "100"),
+    for (name, unit, mut times) in [
+        ("volume of 1 TiB created", "ms", created),
         (
             "attached elsewhere after a clean detach, to the first read",
             "ms",
             attached,
-            "100",
         ),
-        (
-            "owner killed, to the first read elsewhere",
-            "s",
-            owner_killed,
-            "7",
-        ),
+        ("owner killed, to the first read elsewhere", "s", owner_killed),
         (
             "the same, and the owner was the leader",
             "s",
             owner_and_leader_killed,
-            "7",
         ),
         (
             "node with replicas killed: the longest write at depth 1",
             "s",
             longest_writes,
-            "4",
         ),
     ] {
-        println!(
-            "| {name} | {unit} | {} | | | aim: {target} |",
-            range(&mut times, 1)
-        );
+        println!("| {name} | {unit} | {} | | |", range(&mut times, 1));
     }
 }

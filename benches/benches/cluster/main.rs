@@ -31,7 +31,7 @@ const UNITS: [&str; 3] = [
     "per CPU-second of the daemons",
     "the same with the peer's fio and client library",
 ];
-const HEAD: &str = "| work | unit | Unibody | peer | ratio | target |\n| --- | --- | --- | --- | --- | --- |";
+const HEAD: &str = "| work | unit | Unibody | peer | ratio |\n| --- | --- | --- | --- | --- |";
 /// Time for the work that follows the last answer of a run. Its CPU time counts.
 const AFTERMATH: Duration = Duration::from_millis(200);
 
@@ -108,13 +108,10 @@ trait Contender {
     }
 }
 
-/// Another cluster, and our targets beside it.
+/// Another cluster.
 struct Peer {
     name: &'static str,
     cluster: Box<dyn Contender>,
-    /// For each of [`UNITS`] and [`WORKS`].
-    targets: [[&'static str; 5]; 3],
-    memory_target: &'static str,
 }
 
 /// Starts or finds the other clusters, and says which are missing.
@@ -124,8 +121,6 @@ fn peers(dir: &Path, image_bytes: u64) -> Vec<Peer> {
         Some(ceph) => peers.push(Peer {
             name: "Ceph",
             cluster: Box::new(ceph),
-            targets: [[""; 5], ["", "", "", "30", "15"], [""; 5]],
-            memory_target: "at most 0.25",
         }),
         None => println!(
             "No comparison with Ceph: it needs ceph-mon, ceph-mgr, ceph-osd, and fio with the engine rbd\n"
@@ -135,23 +130,17 @@ fn peers(dir: &Path, image_bytes: u64) -> Vec<Peer> {
         Some(vitastor) => peers.push(Peer {
             name: "Vitastor",
             cluster: Box::new(vitastor),
-            targets: [["2", "", "", "1.5", "1.5"], ["", "", "", "3", "3"], [""; 5]],
-            memory_target: "",
         }),
         None => println!("No comparison with Vitastor: VITASTOR_CONF is not set\n"),
     }
     peers
 }
 
-/// Prints our runs beside those of a peer, with its name and our target.
-fn print_row(work: &str, unit: &str, ours: &[f64], peer: Option<(&str, &[f64], &str)>) {
+/// Prints our runs beside those of a peer, with its name.
+fn print_row(work: &str, unit: &str, ours: &[f64], peer: Option<(&str, &[f64])>) {
     let range = |runs: &[f64]| figures::range(&mut runs.to_vec(), usize::from(runs[0] < 1000.0));
-    let rest = peer.map_or("| |".into(), |(name, theirs, target)| {
-        format!(
-            "{} ({name}) | {} | {target}",
-            range(theirs),
-            figures::ratio(ours, theirs)
-        )
+    let rest = peer.map_or("|".into(), |(name, theirs)| {
+        format!("{} ({name}) | {}", range(theirs), figures::ratio(ours, theirs))
     });
     println!("| {work} | {unit} | {} | {rest} |", range(ours));
 }
@@ -170,12 +159,7 @@ fn compare_with_floor(args: &Args, ours: &impl Contender) {
         (two_cores, "between two cores"),
     ] {
         let name = format!("a round trip {place}, and a write");
-        print_row(
-            "write, depth 1",
-            "us (p50)",
-            &latency,
-            Some((&name, &floor, "at most 1.5")),
-        );
+        print_row("write, depth 1", "us (p50)", &latency, Some((&name, &floor)));
     }
 }
 
@@ -196,12 +180,7 @@ fn compare_with_peers(args: &Args, ours: &impl Contender, peers: &[Peer]) {
                 print_row(work, unit, &column(&our_runs), None);
             }
             for (peer, runs) in peers.iter().zip(&peer_runs) {
-                print_row(
-                    work,
-                    unit,
-                    &column(&our_runs),
-                    Some((peer.name, &column(runs), peer.targets[at][row])),
-                );
+                print_row(work, unit, &column(&our_runs), Some((peer.name, &column(runs))));
             }
         }
     }
@@ -211,12 +190,7 @@ fn compare_with_peers(args: &Args, ours: &impl Contender, peers: &[Peer]) {
     }
     for peer in peers {
         let theirs = [peer.cluster.resident_mib()];
-        print_row(
-            work,
-            "MiB",
-            &our_mib,
-            Some((peer.name, &theirs, peer.memory_target)),
-        );
+        print_row(work, "MiB", &our_mib, Some((peer.name, &theirs)));
     }
 }
 
@@ -232,8 +206,6 @@ fn main() {
     peers.extend(args.beside.clone().map(|program| Peer {
         name: "the other program",
         cluster: Box::new(unibody::Nodes::start(dir.path(), &args, Some(program))),
-        targets: [[""; 5]; 3],
-        memory_target: "",
     }));
     println!("{HEAD}");
     compare_with_floor(&args, &ours);

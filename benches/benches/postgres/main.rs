@@ -15,13 +15,13 @@ use unibody_harness::{FullDisk, LoopDevice, Place, parse_data_size};
 
 /// Time for one command.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The figures of a run, with the goals for their ratios.
-const ROWS: [(&str, &str); 5] = [
-    ("device flushes for each transaction", "at most 1.1"),
-    ("KiB written for each transaction", "at most 2.2"),
-    ("device writes for each transaction", ""),
-    ("ms for a flush of the device", ""),
-    ("transactions a second, emulated", ""),
+/// The figures of a run.
+const ROWS: [&str; 5] = [
+    "device flushes for each transaction",
+    "KiB written for each transaction",
+    "device writes for each transaction",
+    "ms for a flush of the device",
+    "transactions a second, emulated",
 ];
 
 /// Counts device flushes and bytes for each transaction of pgbench. It needs root, QEMU and Debian's PostgreSQL.
@@ -147,14 +147,14 @@ fn main() -> Result<()> {
         disk.check(&node.status()) == misses,
         "the cache should hold all records"
     );
-    println!("| pgbench at scale {scale}, one client | Unibody | qemu-storage-daemon | ratio | goal |");
-    println!("| --- | --- | --- | --- | --- |");
-    for (row, (name, goal)) in ROWS.into_iter().enumerate() {
+    println!("| pgbench at scale {scale}, one client | Unibody | qemu-storage-daemon | ratio |");
+    println!("| --- | --- | --- | --- |");
+    for (row, name) in ROWS.into_iter().enumerate() {
         let (mut ours, mut theirs): (Vec<_>, Vec<_>) =
             pairs.iter().map(|pair| (pair.0[row], pair.1[row])).unzip();
         let ratio = ratio(&ours, &theirs);
         println!(
-            "| {name} | {} | {} | {ratio} | {goal} |",
+            "| {name} | {} | {} | {ratio} |",
             range(&mut ours, 2),
             range(&mut theirs, 2)
         );
