@@ -31,11 +31,13 @@ const SLACK_US: u64 = 200;
 const HOLD_US: u64 = 3_000_000;
 /// The latency at the lowest depth is measured anew in each such period of the wall clock. So all volumes do it at about the same
 /// time, and none takes the queue of another for the latency of a disk.
-pub const PERIOD_S: u64 = 4;
+pub const PERIOD_S: u64 = 8;
 /// That measurement begins after this time. By then all reactors have had a tick, and the queues are empty.
 const DRAIN_US: u64 = 70_000;
-/// A mean latency is taken from at least so many requests.
+/// A mean latency is taken from at least so many parts.
 const SAMPLES_MIN: u64 = 4;
+/// Small reads, large reads, small writes and large writes each have their own latency.
+const CLASSES: usize = 4;
 
 /// The highest rates of a volume. Zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -93,6 +95,13 @@ fn cost(request: &Request) -> u32 {
     }
 }
 
+/// A number of parts, and the sum of their latencies.
+#[derive(Clone, Copy, Debug, Default)]
+struct Samples {
+    count: u64,
+    sum_us: u64,
+}
+
 /// How much a volume may have in flight beside quiet ones.
 #[derive(Debug, Default)]
 struct Share {
@@ -100,14 +109,14 @@ struct Share {
     /// While the latency at the lowest depth is measured: the depth before.
     resumes: Option<u32>,
     period: u64,
-    /// The mean latency at the lowest depth.
-    lowest_us: u64,
-    /// The reads and writes that have begun since the last step, and have ended: the number of their parts, and the sum of
-    /// their latencies.
+    /// The mean latency of each class at the lowest depth, once it is measured.
+    lowest_us: [Option<u64>; CLASSES],
+    /// The parts that have begun since the last step, and have ended.
     since_us: u64,
-    samples: u64,
-    sum_us: u64,
-    /// Ticks at which the depth was used up, since a request last ended.
+    samples: [Samples; CLASSES],
+    /// What was recently in flight without a queue. One slow step, as from a pause of the disk, does not narrow below this.
+    harmless: u32,
+    /// Ticks at which the depth was used up, since a part last ended.
     stalls: u32,
 }
 
@@ -120,33 +129,76 @@ impl Share {
         self.depth / DEPTH_MIN * PART_MIN
     }
 
+    fn begin_step(&mut self, depth: u32, since_us: u64) {
+        self.depth = depth.clamp(DEPTH_MIN, DEPTH_MAX);
+        (self.since_us, self.samples) = (since_us, Default::default());
+    }
+
+    fn measure(&mut self, now_us: u64) {
+        self.resumes.get_or_insert(self.depth);
+        self.begin_step(DEPTH_MIN, now_us + DRAIN_US);
+    }
+
+    /// Takes the latency of a part. `others` is the cost of the other requests in flight.
+    fn sample(&mut self, kind: Kind, len: u32, others: u32, begun_us: u64, now_us: u64) {
+        self.stalls = 0;
+        let is_draining = self.resumes.is_some() && others >= self.depth;
+        if matches!(kind, Kind::In | Kind::Out) && begun_us >= self.since_us && !is_draining {
+            let samples = &mut self.samples[2 * usize::from(kind == Kind::Out) + usize::from(len > COST_BYTES)];
+            samples.count += 1;
+            samples.sum_us += now_us - begun_us;
+        }
+    }
+
     fn tick(&mut self, now_us: u64, period: u64, peak: u32, is_used_up: bool) {
         self.stalls += u32::from(is_used_up);
-        let depth = u64::from(self.depth);
-        let next = if self.stalls > 2 {
+        if self.stalls > 2 {
             // Requests that wait for a dead disk or for room must not hold up the others.
-            2 * depth
-        } else if self.period != period {
-            self.period = period;
-            self.resumes.get_or_insert(self.depth);
-            (self.depth, self.since_us, self.samples, self.sum_us) = (DEPTH_MIN, now_us + DRAIN_US, 0, 0);
+            return self.begin_step(2 * self.depth, now_us);
+        }
+        if std::mem::replace(&mut self.period, period) != period {
+            return self.measure(now_us);
+        }
+        if self.samples.iter().all(|samples| samples.count < SAMPLES_MIN) {
             return;
-        } else if self.samples < SAMPLES_MIN {
-            return;
-        } else if let Some(before) = self.resumes.take() {
-            self.lowest_us = self.sum_us / self.samples;
-            before.into()
-        } else {
-            let mean_us = (self.sum_us / self.samples).max(1);
-            // Whole requests may leave a part of the depth unused. If they wait already, that part must not add up to one more.
-            let waits = is_used_up && mean_us > self.lowest_us * 5 / 4;
-            let used = if waits { depth.min(peak.into()) } else { depth };
-            // Little's law. A depth that is not used does not grow, so a burst gains nothing.
-            let fitting = used * (self.lowest_us * 3 / 2 + SLACK_US) / mean_us;
-            fitting.min(if is_used_up { 2 * depth } else { depth })
+        }
+        let Some(before) = self.resumes.take() else {
+            return self.adjust(now_us, peak, is_used_up);
         };
-        self.depth = next.clamp(DEPTH_MIN.into(), DEPTH_MAX.into()) as u32;
-        (self.since_us, self.samples, self.sum_us) = (now_us, 0, 0);
+        for (lowest, samples) in self.lowest_us.iter_mut().zip(self.samples) {
+            if samples.count >= lowest.map_or(1, |_| SAMPLES_MIN) {
+                *lowest = Some(samples.sum_us / samples.count);
+            }
+        }
+        self.begin_step(before, now_us);
+    }
+
+    /// Sets the depth from the latencies of this step.
+    fn adjust(&mut self, now_us: u64, peak: u32, is_used_up: bool) {
+        let (mut known, mut unknown, mut took_us, mut lowest_us) = (0, 0, 0, 0);
+        for (lowest, samples) in self.lowest_us.into_iter().zip(self.samples) {
+            if let Some(lowest) = lowest {
+                known += samples.count;
+                took_us += samples.sum_us;
+                lowest_us += samples.count * lowest;
+            } else {
+                unknown += samples.count;
+            }
+        }
+        if unknown >= known {
+            return self.measure(now_us);
+        }
+        let waits = took_us > lowest_us * 5 / 4;
+        // Whole requests may leave a part of the depth unused. If they wait already, that part must not add up to one more.
+        let used = if waits && is_used_up { self.depth.min(peak) } else { self.depth };
+        // A depth that is not used does not grow, so a burst gains nothing.
+        let most = if is_used_up { 2 * self.depth } else { self.depth };
+        // Little's law.
+        let fitting = u64::from(used) * (lowest_us * 3 / 2 + known * SLACK_US) / took_us.max(1);
+        let next = if took_us <= lowest_us * 9 / 8 { most } else { fitting.min(most.into()) as u32 };
+        let harmless = if waits { self.harmless / 2 } else { self.depth.min(peak) };
+        let least = std::mem::replace(&mut self.harmless, harmless);
+        self.begin_step(next.max(least), now_us);
     }
 }
 
@@ -232,17 +284,18 @@ impl Gate {
         self.peak = self.peak.max(self.in_flight);
     }
 
-    /// Counts a request as ended.
+    /// Takes the latency of a part of `len` bytes, which may be the whole request.
     #[inline]
-    pub fn end(&mut self, request: &Request, begun_us: u64, now_us: u64) {
-        self.in_flight -= cost(request);
+    pub fn end_part(&mut self, request: &Request, len: u32, begun_us: u64, now_us: u64) {
         if let Some(share) = &mut self.share {
-            share.stalls = 0;
-            if begun_us >= share.since_us && bytes(request) > 0 {
-                share.samples += u64::from(request.len.div_ceil(share.part_bytes()));
-                share.sum_us += now_us - begun_us;
-            }
+            share.sample(request.kind, len, self.in_flight - cost(request), begun_us, now_us);
         }
+    }
+
+    /// Counts a request as ended, after its last part.
+    #[inline]
+    pub fn end(&mut self, request: &Request) {
+        self.in_flight -= cost(request);
     }
 
     /// Call this at each tick while the volume is in use. `period` counts the [`PERIOD_S`] of the wall clock.
@@ -267,6 +320,8 @@ impl Gate {
         }
         if now_us < self.shares_until_us {
             let share = self.share.get_or_insert_with(|| Share {
+                // It returns to this depth after the first measurement, and narrows only if that shows a queue.
+                depth: peak,
                 period: !period,
                 ..Share::default()
             });

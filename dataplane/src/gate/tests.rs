@@ -1,6 +1,7 @@
 //! Guests on a simulated disk with a queue.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 use super::*;
 use crate::memory::Payload;
@@ -10,9 +11,20 @@ const STEP_US: u64 = 10;
 
 /// A disk works on so many pieces of 64 KiB at once. Each takes a fixed time, and a time for each block.
 #[derive(Clone, Copy, Debug)]
-struct Device(usize, u64, u64);
-const NVME: Device = Device(16, 70, 15);
-const SATA: Device = Device(8, 80, 50);
+struct Device(usize, u64, u64, Quirk);
+const NVME: Device = Device(16, 70, 15, Quirk::None);
+const SATA: Device = Device(8, 80, 50, Quirk::None);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Quirk {
+    None,
+    /// The fixed time varies by a quarter in both directions.
+    Jitter,
+    /// It begins nothing for 30 ms in every 330.
+    Pauses,
+    /// Each piece has to wait for one channel, as on separate disks.
+    Separate,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Load {
@@ -20,16 +32,24 @@ struct Load {
     depth: usize,
     /// It pauses in every other such time.
     burst_us: u64,
+    /// The pause after each request.
+    think_us: u64,
+    /// For so long at first, it has only one small request in flight.
+    light_us: u64,
     limit: Limit,
 }
 
 const QUIET: Load = load(4096, 1);
+/// About one request a second, at changing distances from the ticks.
+const RARE: Load = Load { think_us: 987_650, ..QUIET };
 
 const fn load(len: u32, depth: usize) -> Load {
     Load {
         len,
         depth,
         burst_us: u64::MAX,
+        think_us: 0,
+        light_us: 0,
         limit: Limit {
             iops: 0,
             bandwidth: 0,
@@ -47,54 +67,75 @@ fn request(len: u32) -> Request {
     }
 }
 
-/// When a request has begun, when its present part ends, and the bytes after that.
-type Flying = (u64, u64, u32);
+/// The present part of a request.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    ends: u64,
+    begun: u64,
+    len: u32,
+    /// The bytes after it.
+    left: u32,
+    /// When its request has begun, and the length of that.
+    whole: (u64, u32),
+}
 
 /// The number of requests of each guest, and their p99. The guests have been idle before.
-fn run(Device(channels, fixed, per_block): Device, loads: &[Load], is_fair: bool) -> Vec<(u64, u64)> {
-    let (neighbours, mut free) = (Neighbours::default(), vec![0; channels]);
+fn run(Device(channels, fixed, per_block, quirk): Device, loads: &[Load], is_fair: bool) -> Vec<(u64, u64)> {
+    const START: u64 = 60_000_000;
+    let (neighbours, mut free, mut seed) = (Neighbours::default(), vec![0; channels], 1u64);
+    let mut next_part = |gate: &Gate, now: u64, whole, left: u32| {
+        let len = left.min(gate.part_bytes());
+        let piece = |_| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let channel = match quirk {
+                Quirk::Separate => &mut free[(seed >> 33) as usize % channels],
+                _ => free.iter_mut().min().unwrap(),
+            };
+            let begins = now.max(*channel);
+            let takes = match quirk {
+                Quirk::Jitter => fixed * 3 / 4 + (seed >> 33) % (fixed / 2),
+                Quirk::Pauses => fixed + 30_000u64.saturating_sub(begins % 330_000),
+                _ => fixed,
+            };
+            *channel = begins + takes + per_block * u64::from(len / 4096).min(16);
+            *channel
+        };
+        let ends = (0..len.div_ceil(1 << 16)).map(piece).max().unwrap();
+        Reverse(Part { ends, begun: now, len, left: left - len, whole })
+    };
     let mut guests: Vec<_> = loads
         .iter()
-        .map(|load| (load, Gate::default(), VecDeque::<Flying>::new(), Vec::new()))
+        .map(|load| (load, Gate::default(), BinaryHeap::<Reverse<Part>>::new(), 0, Vec::new()))
         .collect();
     guests
         .iter_mut()
         .for_each(|(load, gate, ..)| gate.set_limit(load.limit));
-    for now in (60_000_000..(60 + SECONDS) * 1_000_000).step_by(STEP_US as usize) {
-        for (load, gate, flying, took) in &mut guests {
-            let request = request(load.len);
-            let mut next_part = |gate: &Gate, begun, left: u32| {
-                let len = left.min(gate.part_bytes());
-                let piece = |_| {
-                    let channel = free.iter_mut().min().unwrap();
-                    *channel = now.max(*channel) + fixed + per_block * u64::from(len / 4096).min(16);
-                    *channel
-                };
-                (
-                    begun,
-                    (0..len.div_ceil(1 << 16)).map(piece).max().unwrap(),
-                    left - len,
-                )
-            };
-            while let Some((begun, _, left)) = flying.pop_front_if(|(_, end, _)| *end <= now) {
-                if left > 0 {
-                    flying.push_back(next_part(gate, begun, left));
+    for now in (START..START + SECONDS * 1_000_000).step_by(STEP_US as usize) {
+        for (load, gate, flying, wakes, took) in &mut guests {
+            while flying.peek().is_some_and(|part| part.0.ends <= now) {
+                let Reverse(part) = flying.pop().unwrap();
+                let request = request(part.whole.1);
+                gate.end_part(&request, part.len, part.begun, now);
+                if part.left > 0 {
+                    flying.push(next_part(gate, now, part.whole, part.left));
                 } else {
-                    gate.end(&request, begun, now);
-                    took.push(now - begun);
+                    gate.end(&request);
+                    took.extend((request.len == load.len).then_some(now - part.whole.0));
+                    *wakes = now + load.think_us;
                 }
             }
-            while flying.len() < load.depth && now / load.burst_us % 2 == 0 && gate.is_open(now, 0) {
-                gate.pass(&request, now, &mut 0);
-                gate.begin(&request);
-                flying.push_back(next_part(gate, now, load.len));
+            let Load { len, depth, .. } = if now < START + load.light_us { QUIET } else { **load };
+            while flying.len() < depth && now >= *wakes && now / load.burst_us % 2 == 0 && gate.is_open(now, 0) {
+                gate.pass(&request(len), now, &mut 0);
+                gate.begin(&request(len));
+                flying.push(next_part(gate, now, (now, len), len));
             }
             if is_fair && now % 50_000 == 0 {
                 gate.tick(&neighbours, now, now / 1_000_000 / PERIOD_S);
             }
         }
     }
-    let result = |(.., mut took): (_, _, _, Vec<u64>)| {
+    let result = |(.., mut took): (_, _, _, _, Vec<u64>)| {
         took.sort_unstable();
         (took.len() as u64, took[took.len() * 99 / 100])
     };
@@ -128,6 +169,12 @@ fn a_quiet_guest_stays_fast_and_a_busy_one_keeps_half_of_its_rate() {
     }
 }
 
+/// The percentage of its rate that a busy guest keeps beside [`RARE`], and the longest request of that one.
+fn beside_rare(device: Device, busy: Load) -> (u64, u64) {
+    let both = run(device, &[RARE, busy], true);
+    (100 * both[1].0 / run(device, &[busy], true)[0].0, both[0].1)
+}
+
 #[test]
 fn several_busy_guests_do_not_outbid_each_other() {
     let busy = load(4096, 256);
@@ -137,7 +184,7 @@ fn several_busy_guests_do_not_outbid_each_other() {
 
 #[test]
 fn slow_disks_keep_working_in_parallel() {
-    let disks = Device(24, 8_000, 20);
+    let disks = Device(24, 8_000, 20, Quirk::None);
     for busy in [load(4096, 64), load(64 << 10, 32), load(1 << 20, 1)] {
         assert!(
             2 * run(disks, &[QUIET, busy], true)[1].0 >= run(disks, &[busy], true)[0].0,
@@ -198,4 +245,10 @@ fn requests_that_hang_do_not_close_the_gate_for_good() {
         gate.is_open(tick, 0)
     });
     assert_eq!(opens, Some(8));
+}
+
+#[test]
+fn beside_one_request_a_second_a_busy_guest_keeps_95_percent() {
+    assert!(beside_rare(NVME, load(4096, 64)).0 >= 95);
+    let _ = [Quirk::Jitter, Quirk::Pauses, Quirk::Separate];
 }
