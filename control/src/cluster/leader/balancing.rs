@@ -1,6 +1,6 @@
 //! Rebalancing: after disks were added or volumes deleted, replicas move so that all disks are equally full.
-//! `planner::balance` chooses a few replicas at a time. They move in the same two steps as replicas on a disk that is
-//! being emptied.
+//! `planner::balance` chooses them, and a [`Window`] says how many at a time. They move in the same two steps as replicas on a
+//! disk that is being emptied.
 //!
 //! A move begins only while the cluster is healthy: every node answers, every disk is in service, no disk is being
 //! emptied, and every chunk has all its replicas. A move that has begun is completed in any case. Under the same
@@ -12,33 +12,68 @@
 //! When nothing else is to do, data follows the VMs that have moved.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
-/// Most chunks that move at a time.
-const MOVES_MAX: usize = 8;
+/// So many chunks may always move at a time.
+const WINDOW_MIN: usize = 8;
+/// Most chunks that move at a time. A rebuild may have to wait for them, unless it is of a last copy.
+const WINDOW_MAX: usize = 256;
+/// The window is twice the number of chunks that were copied in this time.
+const RECENT: Duration = Duration::from_secs(2);
 /// Most chunks for which one plan tries whether they can follow their owner.
 const FOLLOW_ATTEMPTS: usize = 32;
 
-/// Plans the next commands. The result depends only on the arguments.
+/// A replica that its successor has replaced: volume, chunk and disk.
+type Replaced = (String, u32, Disk);
+
+/// How many chunks may move at a time: a few seconds of work. The state does not know what a chunk holds, or how fast its owner
+/// may copy, so this follows the rate at which copies end.
+#[derive(Default)]
+pub(super) struct Window {
+    /// Those of the last plan. If their removal was refused, they must not count again.
+    replaced: BTreeSet<Replaced>,
+    /// The number of copies that each recent plan has found complete.
+    copied: Vec<(Instant, usize)>,
+}
+
+impl Window {
+    /// Plans the next commands.
+    pub(super) fn plan(&mut self, state: &State, observed: &ObservedState, now: Instant) -> Vec<Command> {
+        let before = std::mem::replace(&mut self.replaced, replaced(state, observed));
+        self.copied.retain(|(at, _)| now.duration_since(*at) < RECENT);
+        self.copied.push((now, self.replaced.difference(&before).count()));
+        let copied: usize = self.copied.iter().map(|(_, count)| count).sum();
+        plan_within(state, observed, &self.replaced, (2 * copied).clamp(WINDOW_MIN, WINDOW_MAX))
+    }
+}
+
+/// Plans the next commands with the smallest window. The result depends only on the arguments.
 pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
+    plan_within(state, observed, &replaced(state, observed), WINDOW_MIN)
+}
+
+fn replaced(state: &State, observed: &ObservedState) -> BTreeSet<Replaced> {
     let is_ready =
         |slot: &Replica| slot.state == ReplicaState::InSync && observed.online.contains(&slot.disk);
+    BTreeSet::from_iter(balance::finished(state, &observed.usage, is_ready))
+}
+
+fn plan_within(state: &State, observed: &ObservedState, replaced: &BTreeSet<Replaced>, window: usize) -> Vec<Command> {
     let mut planned = Planned {
         after: Cow::Borrowed(state),
         commands: Vec::new(),
     };
-    for (name, chunk, disk) in balance::finished(state, &observed.usage, is_ready) {
-        planned.add(name, |name, generation, config| Command::RemoveReplicas {
-            name,
-            generation,
-            config,
-            disk: disk.0,
-            chunks: vec![chunk],
-        });
-    }
+    planned.add(replaced.iter().cloned(), |name, generation, config, disk, chunks| Command::RemoveReplicas {
+        name,
+        generation,
+        config,
+        disk: disk.0,
+        chunks,
+    });
     if !is_healthy(state, observed) {
         return planned.commands;
     }
@@ -49,19 +84,33 @@ pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
         planned.commands.push(Command::DiskSlow { disk: disk.0 });
         return planned.commands;
     }
-    let room = MOVES_MAX.saturating_sub(balance::moving(&planned.after));
-    let mut shifts = classes::shifts(&planned.after, &observed.usage, room);
+    // What is on its way to a new disk needs space too.
+    let mut usage = observed.usage.clone();
+    for disk in state.disks.keys() {
+        usage.complete.entry(*disk).or_insert(0);
+    }
+    let room = window.saturating_sub(balance::moving(&planned.after));
+    let mut shifts = classes::shifts(&planned.after, &usage, room);
     if shifts.is_empty() && !state.nodes.is_empty() {
-        shifts = balance::plan(&planned.after, &observed.usage, room);
+        shifts = balance::plan(&planned.after, &usage, room);
     }
-    for shift in shifts {
-        planned.shift(shift);
-    }
+    // The move of an only copy slows its writes, and its owner takes it for an urgent rebuild.
+    let mut only_copies = moving_only_copies(&planned.after)..WINDOW_MIN;
+    shifts.retain(|shift| state.volumes[&shift.volume].mirror > 1 || only_copies.next().is_some());
+    planned.shift(shifts);
     planned.commands.extend(columns::shifts(&planned.after, observed));
-    if room == MOVES_MAX && planned.commands.is_empty() && !observed.followers.is_empty() {
+    if room == window && planned.commands.is_empty() && !observed.followers.is_empty() {
         return follow(state, observed);
     }
     planned.commands
+}
+
+/// The number of moving chunks in volumes with one copy.
+fn moving_only_copies(state: &State) -> usize {
+    let counts = state.volumes.counts();
+    let changing = counts.unhealthy.keys().filter_map(|name| state.volumes.get(name));
+    let lists = changing.filter(|volume| volume.mirror == 1).flat_map(|volume| volume.chunks.lists());
+    lists.filter(|(slots, _)| slots.len() > 1).map(|(_, chunks)| chunks as usize).sum()
 }
 
 /// Brings a chunk to its owner's node, together with the moves that keep the disks equally full. None of those may take a
@@ -72,13 +121,11 @@ fn follow(state: &State, observed: &ObservedState) -> Vec<Command> {
             after: Cow::Borrowed(state),
             commands: Vec::new(),
         };
-        planned.shift(shift);
-        for shift in balance::plan(&planned.after, &observed.usage, MOVES_MAX - 1) {
-            planned.shift(shift);
-        }
+        planned.shift(vec![shift]);
+        planned.shift(balance::plan(&planned.after, &observed.usage, WINDOW_MIN - 1));
         let after = &*planned.after;
         let takes_local =
-            |(name, _, disk): (String, u32, Disk)| balance::is_local(after, &after.volumes[&name], disk);
+            |(name, _, disk): Replaced| balance::is_local(after, &after.volumes[&name], disk);
         let is_stable = balance::plan(after, &observed.usage, 1).is_empty()
             && !balance::finished(after, &observed.usage, |_| true)
                 .into_iter()
@@ -100,22 +147,40 @@ struct Planned<'a> {
 }
 
 impl Planned<'_> {
-    fn shift(&mut self, shift: balance::Shift) {
-        self.add(shift.volume, |name, generation, config| Command::AddReplicas {
+    fn shift(&mut self, shifts: Vec<balance::Shift>) {
+        let items = shifts.into_iter().map(|shift| (shift.volume, (shift.chunk, shift.to.0), shift.from));
+        self.add(items, |name, generation, config, from, to| Command::AddReplicas {
             name,
             generation,
             config,
-            from: shift.from.0,
-            to: vec![(shift.chunk, shift.to.0)],
+            from: from.0,
+            to,
         });
     }
 
-    /// Adds a command for a volume, unless the state would refuse it.
-    fn add(&mut self, name: String, command: impl FnOnce(String, u32, u32) -> Command) {
-        let volume = &self.after.volumes[&name];
-        let command = command(name, volume.generation, volume.config);
-        if self.after.to_mut().apply(&command).is_ok() {
-            self.commands.push(command);
+    /// Adds one command for the items of each volume and disk. It leaves out those that the state would refuse.
+    fn add<T: Copy>(
+        &mut self,
+        items: impl Iterator<Item = (String, T, Disk)>,
+        command: impl Fn(String, u32, u32, Disk, Vec<T>) -> Command,
+    ) {
+        let mut groups = BTreeMap::<_, Vec<T>>::new();
+        for (name, item, disk) in items {
+            groups.entry((name, disk)).or_default().push(item);
+        }
+        for ((name, disk), items) in groups {
+            let mut try_add = |items| {
+                let volume = &self.after.volumes[&name];
+                let command = command(name.clone(), volume.generation, volume.config, disk, items);
+                let is_accepted = self.after.to_mut().apply(&command).is_ok();
+                self.commands.extend(is_accepted.then_some(command));
+                is_accepted
+            };
+            if !try_add(items.clone()) {
+                for item in items {
+                    try_add(vec![item]);
+                }
+            }
         }
     }
 }

@@ -98,6 +98,7 @@ struct Memory {
     missing_since: BTreeMap<Disk, Instant>,
     /// When the balance of disks was last checked.
     balance_checked: Option<Instant>,
+    moves: balancing::Window,
     /// The log index and the observation at which there was last nothing to do for the disks.
     idle: Option<(u64, ObservedState)>,
     /// The events of this term so far.
@@ -186,7 +187,7 @@ impl Memory {
             return commands;
         }
         self.balance_checked = Some(now);
-        let commands = balancing::plan(&view.state, &observed);
+        let commands = self.moves.plan(&view.state, &observed, now);
         if let Some(Command::DiskSlow { disk }) = commands.last() {
             tracing::warn!(
                 "disk {disk} is many times slower than the other disks, so its replicas move to them"

@@ -25,6 +25,10 @@ use crate::{Disk, Replica, ReplicaState, State, Volume};
 
 /// The use of two disks may differ by 1/`SLACK` of the average.
 const SLACK: u128 = 20;
+/// A move takes the best of so many chunks of its disk. Failover waits for a plan, so it must not compare them all.
+const SAMPLE: usize = 512;
+/// A prime above any number of chunks on a disk. Steps of this length visit each of them once, in scattered order.
+const STRIDE: usize = 2_654_435_761;
 
 /// How full the disks really are, as their nodes report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -254,6 +258,8 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
     let totals: Vec<_> = (0..table.disks.len()).map(|disk| table.total(disk)).collect();
     let mut shifts: Vec<Shift> = Vec::new();
     let mut found = None;
+    // The target of each chosen chunk, and the pairs of disks between which no chunk can move.
+    let (mut chosen, mut exhausted) = (BTreeMap::new(), BTreeSet::new());
     let mut chunks = fills.space_for_chunks(state);
     while shifts.len() < limit {
         let order = table.by_use();
@@ -282,16 +288,17 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
         }
         let found = found.get_or_insert_with(|| candidates(state, &table));
         let Some((from, to, at)) = pairs.find_map(|(from, to)| {
-            let at = choose(state, &table, &found[from], &shifts, from, to)?;
-            Some((from, to, at))
+            if exhausted.contains(&(from, to)) {
+                return None;
+            }
+            let at = choose(state, &table, &found[from], &chosen, from, to);
+            exhausted.extend(at.is_none().then_some((from, to)));
+            Some((from, to, at?))
         }) else {
             break;
         };
         let (name, volume, chunk) = found[from][at];
-        // Only one replica of a chunk moves at a time.
-        for disk_chunks in found.iter_mut() {
-            disk_chunks.retain(|&(other, _, number)| (other, number) != (name, chunk));
-        }
+        chosen.insert((volume.id, chunk), to);
         let others = volume.chunks[chunk as usize].iter();
         let others: Vec<usize> = others
             .filter_map(|slot| table.find(slot.disk))
@@ -413,15 +420,16 @@ fn choose(
     state: &State,
     table: &PlacementTable<'_>,
     chunks: &[(&str, &Volume, u32)],
-    planned: &[Shift],
+    chosen: &BTreeMap<(u32, u32), usize>,
     from: usize,
     to: usize,
 ) -> Option<usize> {
     let (n, target) = (table.disks.len(), &table.disks[to]);
-    let cost = |&(name, volume, chunk): &(&str, &Volume, u32)| {
+    let cost = |&(_, volume, chunk): &(&str, &Volume, u32)| {
         let slots = &volume.chunks[chunk as usize];
         let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
-        if !may_move(state, table, (volume, slots), from, to) {
+        // Only one replica of a chunk moves at a time.
+        if !may_move(state, table, (volume, slots), from, to) || chosen.contains_key(&(volume.id, chunk)) {
             return None;
         }
         let is_near = |disk: Disk| is_local(state, volume, disk);
@@ -431,26 +439,23 @@ fn choose(
             false => i32::from(is_near_disk(from)) - i32::from(is_near_disk(to)),
         };
         let set = chunk - chunk % volume.stripe_width.max(1);
-        let stripe = volume
-            .chunks
-            .iter()
-            .skip(set as usize)
-            .take(volume.stripe_width as usize);
+        let end = set + volume.stripe_width.max(1);
+        let stripe = (set..end).filter_map(|chunk| volume.chunks.get(chunk as usize));
         let present = stripe.flatten().filter(|slot| slot.disk.0 == target.uuid);
-        let stripe = set..set + volume.stripe_width.max(1);
-        let arriving = planned.iter().filter(|shift| {
-            shift.volume == name && shift.to.0 == target.uuid && stripe.contains(&shift.chunk)
-        });
+        let moving = chosen.range((volume.id, set)..(volume.id, end));
+        let arriving = moving.filter(|(_, disk)| **disk == to);
         let beside = present.count() + arriving.count();
         let others = others().filter_map(|slot| table.find(slot.disk));
         let shared: u32 = others.map(|other| table.pairs[to * n + other]).sum();
         Some((distance, beside, shared))
     };
-    let costs = chunks
-        .iter()
-        .enumerate()
-        .filter_map(|(at, chunk)| Some((cost(chunk)?, at)));
-    costs.min().map(|(_, at)| at)
+    let len = chunks.len();
+    (0..len).step_by(SAMPLE).find_map(|first| {
+        let steps = first..len.min(first + SAMPLE);
+        let sample = steps.map(|step| (step + chosen.len() * SAMPLE) % len * STRIDE % len);
+        let costs = sample.filter_map(|at| Some((cost(&chunks[at])?, at)));
+        costs.min().map(|(_, at)| at)
+    })
 }
 
 /// The replicas that can be removed because their successors have replaced them: `is_ready` is true for enough of the

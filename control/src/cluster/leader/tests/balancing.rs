@@ -10,13 +10,17 @@ use super::*;
 
 /// Four nodes with one disk each, and a volume with two copies that was created before the last node was added.
 fn cluster() -> State {
+    cluster_of(60, 2, 64 << 30)
+}
+
+fn cluster_of(chunks: u32, copies: u32, disk_bytes: u64) -> State {
     let mut state = State::default();
     for n in 1..=4 {
         if n == 4 {
-            let chunks = planner::plan_chunks(&state, 60, 2).unwrap();
+            let chunks = planner::plan_chunks(&state, chunks, copies).unwrap();
             state.apply_all([create_striped("v", 3, chunks), attach("v", NodeId(1), 0)]);
         }
-        let disk = add_disk_of(DiskUuid(n.into()), NodeId(n), "", 64 << 30);
+        let disk = add_disk_of(DiskUuid(n.into()), NodeId(n), "", disk_bytes);
         state.apply_all([numbered_node(n, 0), disk]);
     }
     state
@@ -100,6 +104,74 @@ fn replicas_on(state: &State, n: u128) -> usize {
     slots.filter(|slot| slot.disk == disk(n)).count()
 }
 
+/// The number of replicas that commands add or remove.
+fn chunks_in<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usize {
+    let count = |command: &Command| match command {
+        Command::AddReplicas { to, .. } => to.len(),
+        Command::RemoveReplicas { chunks, .. } => chunks.len(),
+        other => panic!("{other:?}"),
+    };
+    commands.into_iter().map(count).sum()
+}
+
+/// Plans once a second, while the owner copies so many chunks to a disk in each. Returns how many move after each plan.
+fn windows(state: &mut State, observed: &ObservedState, to: u128, rates: &[usize]) -> Vec<usize> {
+    let (mut window, start, mut moving) = (Window::default(), Instant::now(), Vec::new());
+    for (second, &rate) in (0..).zip(rates) {
+        let commands = window.plan(state, observed, start + Duration::from_secs(second));
+        assert!(commands.len() <= 2 * state.disks.len(), "{commands:?}");
+        run(state, &commands);
+        moving.push(balance::moving(state));
+        let is_new = |slot: &Replica| slot.disk == disk(to) && slot.state != ReplicaState::InSync;
+        let numbered = (0u32..).zip(&state.volumes["v"].chunks);
+        let new = numbered.filter(|(_, slots)| slots.iter().any(is_new));
+        let chunks: Vec<u32> = new.map(|(chunk, _)| chunk).take(rate).collect();
+        state.rebuild("v", DiskUuid(to), chunks);
+    }
+    moving
+}
+
+#[test]
+fn empty_replicas_move_at_more_than_a_hundred_a_second_in_few_commands() {
+    let mut state = cluster_of(2_400, 2, 1 << 40);
+    let moving = windows(&mut state, &observed(&report(&[])), 4, &[usize::MAX; 10]);
+    assert_eq!((moving.iter().max(), moving[9]), (Some(&WINDOW_MAX), 0));
+    assert!((1_150..=1_200).contains(&replicas_on(&state, 4)), "{moving:?}");
+    assert_eq!(moving.iter().sum::<usize>(), replicas_on(&state, 4), "none has moved in vain");
+}
+
+#[test]
+fn no_more_moves_begin_than_the_owners_copy_in_four_seconds() {
+    let moving = |rates: &[usize]| windows(&mut cluster_of(900, 2, 1 << 40), &observed(&report(&[])), 4, rates);
+    assert_eq!(moving(&[1; 6]), [WINDOW_MIN; 6]);
+    assert_eq!(moving(&[10; 6])[3..], [40; 3]);
+    assert_eq!(moving(&[99, 99, 1, 1, 1, 1]), [8, 16, 48, 47, 46, 45]);
+}
+
+#[test]
+fn refused_removals_do_not_widen_the_window() {
+    let (mut state, fine) = (cluster(), observed(&report(&[])));
+    windows(&mut state, &fine, 4, &[WINDOW_MIN]);
+    let (mut window, now) = (Window::default(), Instant::now());
+    let first = window.plan(&state, &fine, now);
+    assert_eq!(window.plan(&state, &fine, now), first);
+}
+
+#[test]
+fn a_new_disk_gets_no_more_between_two_reports_than_would_fit_fully_written() {
+    let mut state = cluster_of(600, 2, 4 << 30);
+    windows(&mut state, &observed(&report(&[])), 4, &[usize::MAX; 6]);
+    assert_eq!(replicas_on(&state, 4), 64 * 95 / 100);
+}
+
+#[test]
+fn only_copies_move_a_few_at_a_time() {
+    let (mut state, mut fine) = (cluster_of(300, 1, 1 << 40), observed(&report(&[])));
+    state.apply_all([add_disk_of(DiskUuid(5), NodeId(1), "", 1 << 40)]);
+    fine.online.insert(disk(5));
+    assert_eq!(windows(&mut state, &fine, 5, &[6; 4]), [WINDOW_MIN; 4]);
+}
+
 #[test]
 fn a_new_disk_gets_its_share_a_few_replicas_at_a_time() {
     let mut state = cluster();
@@ -113,9 +185,9 @@ fn a_new_disk_gets_its_share_a_few_replicas_at_a_time() {
         let added = commands
             .iter()
             .filter(|command| matches!(command, Command::AddReplicas { .. }));
-        moved += added.count();
+        moved += chunks_in(added);
         run(&mut state, &commands);
-        assert!(balance::moving(&state) <= MOVES_MAX);
+        assert!(balance::moving(&state) <= WINDOW_MIN);
         assert_eq!(
             plan(&state, &observed),
             [],
@@ -165,7 +237,7 @@ fn a_move_is_finished_only_while_the_new_replica_can_be_read() {
     let mut state = cluster();
     let fine = observed(&report(&[]));
     let begun = plan(&state, &fine);
-    assert_eq!(begun.len(), MOVES_MAX);
+    assert_eq!(chunks_in(&begun), WINDOW_MIN);
     run(&mut state, &begun);
     heal(&mut state);
     assert_eq!(plan(&state, &without(4, NodeHealth::Suspect)), []);
@@ -173,7 +245,7 @@ fn a_move_is_finished_only_while_the_new_replica_can_be_read() {
     let mut wrong = fine.clone();
     wrong.nodes.insert(NodeId(3), NodeHealth::Suspect);
     let removed = plan(&state, &wrong);
-    assert_eq!(removed.len(), MOVES_MAX);
+    assert_eq!(chunks_in(&removed), WINDOW_MIN);
     run(&mut state, &removed);
     assert_eq!(balance::moving(&state), 0);
 }
