@@ -1,8 +1,27 @@
 //! The requests about the repositories and schedules of backups that a node keeps.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use unibody_state::{BackupJob, BackupRepository, BackupSchedule, Schedule};
 use utoipa::ToSchema;
+
+/// How long a scheduled run may take to end when its node asks for that.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+/// What a scheduled run prints if it has forgotten backups, but could not prune beside another program.
+pub const UNPRUNED: &str = "unpruned";
+
+/// A run of a schedule that the leader gives to a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupOrder {
+    /// What it backs up.
+    pub job: BackupJob,
+    /// When it began by the leader's clock, seconds since 1970.
+    pub time: u64,
+    /// It only frees the space of forgotten backups.
+    pub prune: bool,
+}
 
 /// A request about repositories and schedules. The control socket and the API have the same ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

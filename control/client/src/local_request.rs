@@ -104,6 +104,13 @@ pub enum LocalRequest {
         /// The VLAN, if frames are to be tagged.
         vlan: Option<u16>,
     },
+    /// Report the node's scheduled backups, and let them go on. The leader asks this.
+    Backups {
+        /// The ticket in the node's last answer. With any other, the request only reports.
+        ticket: u64,
+        /// A run to start.
+        start: Option<crate::backups::BackupOrder>,
+    },
 }
 
 impl LocalRequest {

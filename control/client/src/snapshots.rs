@@ -129,6 +129,8 @@ pub struct SnapshotSummary {
 
 /// The size of the pieces in [`Changes`], bytes.
 pub const CHANGE_BYTES: u64 = 16 << 20;
+/// What a bit of [`Changes::parts`] stands for, bytes.
+pub const CHANGE_PART_BYTES: u64 = CHANGE_BYTES / u16::BITS as u64;
 
 /// Where a snapshot may differ from another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -138,6 +140,17 @@ pub struct Changes {
     pub size: u64,
     /// The numbers of the pieces of 16 MiB that may differ, ascending. All others are equal.
     pub pieces: Vec<u64>,
+    /// For each of these pieces, a bit for every MiB that may differ; the lowest is the first. Older nodes leave it out.
+    #[serde(default)]
+    pub parts: Vec<u16>,
+}
+
+impl Changes {
+    /// Each piece with its parts that may differ: all, if the node has not named them.
+    pub fn masks(&self) -> impl Iterator<Item = (u64, u16)> {
+        let parts = self.parts.iter().copied().chain(std::iter::repeat(u16::MAX));
+        self.pieces.iter().copied().zip(parts)
+    }
 }
 
 /// What the status says about the past of a volume that has any.

@@ -2,7 +2,9 @@
 //! run on other threads, and send each of their steps to the agent's.
 
 use std::sync::Arc;
+use std::time::Instant;
 
+use unibody_client::backups::BackupOrder;
 use unibody_client::snapshots::Survey;
 use unibody_client::text::chain;
 use unibody_dataplane::ids::DiskUuid;
@@ -12,7 +14,7 @@ use super::{Alone, Handle};
 use crate::error::NodeError;
 use crate::spawn::spawn;
 use crate::state_store::file::ExecuteError;
-use crate::volumes::backups::Runs;
+use crate::volumes::backups::{Answer, Dispatcher, NoAnswer, Nodes, Processes, Runs};
 use crate::volumes::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Surveyed};
 use crate::volumes::verify;
 use crate::volumes::{Failed, Site};
@@ -81,17 +83,43 @@ impl Site for Handle {
     }
 }
 
+/// A node by itself gives all scheduled backups to itself.
+struct OnlyNode<'a>(&'a Handle, &'a Runs);
+
+impl Nodes for OnlyNode<'_> {
+    fn me(&self) -> NodeId {
+        NodeId::LOCAL
+    }
+
+    fn ask(&self, _: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer> {
+        Ok(self.1.answer(ticket, start, Instant::now()))
+    }
+
+    fn state_if_leading(&self) -> Option<Arc<State>> {
+        self.0.state().ok()
+    }
+}
+
 impl Alone {
     /// Starts the thread for schedules and expiry. It ends with the node.
     pub(super) fn start_chores(&self) -> std::io::Result<()> {
         let (site, mut chores) = (self.handle.clone(), Chores::default());
         let control = self.options.control.iter();
-        let mut runs = Runs::new(control.map(|path| ("UNIBODY_CONTROL", path.into())).collect());
+        let (runs, mut dispatcher) = (Runs::default(), Dispatcher::default());
+        let mut processes = Processes::new(runs.clone());
+        processes.node = control.map(|path| ("UNIBODY_CONTROL", path.into())).collect();
         let look = |state: Arc<State>| (Chores::are_possible(&state), Arc::clone(&state.backups));
         spawn("chores", move || {
             while let Ok((are_possible, backups)) = site.state().map(look) {
-                if runs.have_work(&backups, true, crate::clock::now()) {
-                    runs.step(&site, true, crate::clock::now());
+                let (node, now) = (OnlyNode(&site, &runs), crate::clock::now());
+                if dispatcher.has_work(&backups, now)
+                    && let Some(late) = dispatcher.round(&node, &[NodeId::LOCAL], Instant::now(), now)
+                {
+                    // The next round tries again.
+                    Site::commit(&site, late).ok();
+                }
+                if processes.have_work() {
+                    processes.step(&site, false);
                 }
                 if are_possible {
                     chores.run(&site, crate::clock::now());

@@ -1,6 +1,7 @@
 //! The background loops of a cluster's node. [`Duties::start`] lists them, and says where each runs.
 
 pub(crate) mod alerts;
+mod backups;
 pub(crate) mod balancer;
 pub(crate) mod certificates;
 pub(crate) mod history;
@@ -54,6 +55,7 @@ impl Duties {
         runtime.spawn(tasks::supervisor::run(handle(), self.running.clone()));
         runtime.spawn(history::record(handle(), Arc::clone(self)));
         runtime.spawn(volumes::verify_replicas(handle(), member.keeper()));
+        runtime.spawn(backups::run(handle(), member.backups()));
         runtime.spawn(console::keep(Arc::clone(relay)));
         runtime.spawn(publish::run(
             Arc::clone(relay),
@@ -63,6 +65,6 @@ impl Duties {
         // The leader, if it is a server. A witness leads only for as long as a failover takes.
         runtime.spawn(balancer::run(handle(), self.minutes.clone(), member.reports()));
         runtime.spawn(volumes::do_chores(handle()));
-        runtime.spawn(volumes::run_backups(handle()));
+        runtime.spawn(backups::dispatch(handle(), member.backups()));
     }
 }

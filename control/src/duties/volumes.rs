@@ -1,11 +1,9 @@
-//! Drives the background work of `crate::volumes`: snapshots, backups and verification.
+//! Drives the background work of `crate::volumes`: snapshots and verification.
 
 use unibody_state::FORMAT_WITH_SNAPSHOTS;
 
-use crate::clock::now;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::handle::site::ClusterSite;
-use crate::volumes::backups::Runs;
 use crate::volumes::snapshots::{CHORES_INTERVAL, Chores};
 use crate::volumes::verify::{self, Keeper};
 
@@ -25,30 +23,6 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
                 chores
             });
             chores = round.await.unwrap_or_default();
-        }
-    }
-}
-
-/// While this node leads, starts the backups that are due.
-pub(crate) async fn run_backups(handle: ClusterHandle) {
-    let mut runs = Runs::default();
-    loop {
-        tokio::time::sleep(CHORES_INTERVAL).await;
-        let leads = handle.cluster.is_leader();
-        if runs.have_work(&handle.cluster.view().state.backups, leads, now()) {
-            runs.node = vec![
-                ("UNIBODY_API", handle.address.clone().into()),
-                (
-                    "UNIBODY_TOKEN",
-                    handle.cluster.keyring().secret().api_token().into(),
-                ),
-            ];
-            let site = ClusterSite::new(handle.clone());
-            let step = tokio::task::spawn_blocking(move || {
-                runs.step(&site, leads, now());
-                runs
-            });
-            runs = step.await.unwrap_or_default();
         }
     }
 }

@@ -46,7 +46,7 @@ impl fmt::Debug for BackupRepository {
 }
 
 /// What is backed up, and where to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupJob {
     /// The VM or volume.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::{Plane, post};
 use crate::config::Base;
 use crate::history::Epochs;
-use crate::ids::{DiskIndex, DiskUuid, Version, VolumeId, VolumeIndex};
+use crate::ids::{DiskIndex, DiskUuid, REGIONS_PER_CHUNK, Version, VolumeId, VolumeIndex};
 use crate::messages::{Command, CutOrder, Message};
 use crate::planted::{self, Bug};
 use crate::reactor::mailbox::Sender;
@@ -132,6 +132,9 @@ fn wait<T>(answer: &mpsc::Receiver<T>, until: Instant) -> Result<T, CutError> {
     })
 }
 
+/// A replica, and a mask of extents for each of its regions.
+type Changed = (ChunkRef, [u16; REGIONS_PER_CHUNK]);
+
 /// Looks at the indexes of disks of this node. It does not borrow the plane, because its calls wait.
 pub struct Inspector {
     disks: Vec<(DiskIndex, Sender<Message>)>,
@@ -180,13 +183,13 @@ impl Inspector {
         usage
     }
 
-    /// The replicas of a volume, each with its disk and the regions in which a view may differ from an older one.
+    /// The replicas of a volume, each with its disk and the extents in which a view may differ from an older one.
     pub fn find_changes(
         &self,
         volume: VolumeId,
         view: Epochs,
         older: Option<Epochs>,
-    ) -> Vec<(DiskUuid, Vec<(ChunkRef, u64)>)> {
+    ) -> Vec<(DiskUuid, Vec<Changed>)> {
         let look = move |store: &Store, portion, (uuid, found): &mut (u128, Vec<_>)| {
             *uuid = store.uuid().0;
             store.find_changes(portion, &view, older.as_ref(), found)

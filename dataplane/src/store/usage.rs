@@ -72,14 +72,14 @@ impl Store {
         })
     }
 
-    /// Adds for each replica of a portion the regions in which a view may differ from an older one, or without that from an
-    /// empty volume. Returns the place to continue at.
+    /// Adds for each replica of a portion the extents in which a view may differ from an older one, or without that from an
+    /// empty volume, as a mask for each region. Returns the place to continue at.
     pub fn find_changes(
         &self,
         portion: Portion,
         view: &Epochs,
         older: Option<&Epochs>,
-        found: &mut Vec<(ChunkRef, u64)>,
+        found: &mut Vec<(ChunkRef, [u16; REGIONS_PER_CHUNK])>,
     ) -> Option<u32> {
         let differs = |epoch| {
             view.shows(epoch) != older.is_some_and(|older| older.shows(epoch))
@@ -87,21 +87,20 @@ impl Store {
         };
         self.visit(portion, |chunk| {
             // Records may be missing there.
-            let mut regions = chunk.entry.in_doubt | chunk.entry.given_up;
-            for region in 0..REGIONS_PER_CHUNK {
-                let mut oldest = chunk
-                    .map()
-                    .into_iter()
-                    .flat_map(|map| &map[region * EXTENTS_PER_REGION..][..EXTENTS_PER_REGION]);
-                let has_changed = differs(Version::ZERO) && oldest.any(|slot| slot & EMPTY == 0)
-                    || chunk
-                        .uppers
-                        .in_region(region)
-                        .iter()
-                        .any(|upper| differs(upper.epoch));
-                regions |= u64::from(has_changed) << region;
-            }
-            found.push((chunk.entry.chunk, regions));
+            let unsure = chunk.entry.in_doubt | chunk.entry.given_up;
+            let oldest = chunk.map().filter(|_| differs(Version::ZERO));
+            let of_region = |region: usize| {
+                if unsure >> region & 1 != 0 {
+                    return u16::MAX;
+                }
+                let oldest = (region * EXTENTS_PER_REGION..(region + 1) * EXTENTS_PER_REGION)
+                    .filter(|&extent| oldest.is_some_and(|map| map[extent] & EMPTY == 0));
+                let uppers = chunk.uppers.in_region(region).iter();
+                let uppers = uppers.filter(|upper| differs(upper.epoch));
+                let extents = oldest.chain(uppers.map(|upper| usize::from(upper.extent)));
+                extents.fold(0, |all, extent| all | 1 << (extent % EXTENTS_PER_REGION))
+            };
+            found.push((chunk.entry.chunk, std::array::from_fn(of_region)));
         })
     }
 }

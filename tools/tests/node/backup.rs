@@ -1,5 +1,10 @@
 //! Backs up volumes and VMs, and restores them. The original `restic` checks the repositories.
 
+mod changes;
+#[allow(dead_code)]
+#[path = "../../../control/jobs/src/backup/repository/cipher.rs"]
+mod cipher;
+mod owners;
 mod servers;
 mod trouble;
 
@@ -16,6 +21,7 @@ use unibody_harness::{each, stdout};
 use super::common::{Node, Place, create_unmirrored, fails, runs};
 use crate::client::Client;
 
+const MIB: u64 = 1 << 20;
 const PIECE: u64 = 16 << 20;
 /// Four pieces and a short one.
 const SIZE: u64 = 4 * PIECE + 8192;
@@ -170,12 +176,12 @@ fn a_run_reads_only_what_has_changed_and_restic_alone_recovers_it() {
     assert_eq!(read, 2 * PIECE + 8192);
     std::fs::copy(scene.place.path("model"), scene.place.path("first")).unwrap();
     scene.write(PIECE, 4);
-    assert_eq!(scene.back_up().1, PIECE, "a new piece");
+    assert_eq!(scene.back_up().1, MIB, "a new piece");
     scene.write(0, 0);
     scene.write(4 * PIECE, 5);
     assert_eq!(
         scene.back_up().1,
-        PIECE + 8192,
+        MIB + 8192,
         "one that is zeros now, and one with other data"
     );
     assert_eq!((scene.snapshots().len(), scene.volumes()), (1, 1));

@@ -6,7 +6,8 @@ use unibody_state::{VOLUME_BYTES_MAX, is_name};
 
 use super::repository::{Files, Index};
 
-/// The files beside `disks/`. Their names follow that, as they have to: they are written last.
+/// The directory of the volumes, and the files beside it.
+pub(super) const DISKS: &str = "disks";
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const DEFINITION: &str = "vm.toml";
 /// Raise this for a change after which older programs would restore wrongly.
@@ -14,7 +15,7 @@ pub(super) const FORMAT: u32 = 1;
 /// The size of a piece, bytes. It is a part of the format.
 pub(super) const PIECE: u64 = 16 << 20;
 /// Pieces in a directory. A run stores only the directories in which something has changed.
-const GROUP: u64 = 256;
+pub(super) const GROUP: u64 = 256;
 
 const _: () =
     assert!(PIECE == unibody_client::snapshots::CHANGE_BYTES && PIECE <= crate::image::RANGE_MAX as u64);
@@ -50,10 +51,15 @@ pub(super) struct Source {
     pub(super) time: u64,
 }
 
+/// The name of the directory of a piece.
+pub(super) fn group_name(piece: u64) -> String {
+    format!("{:06}", piece / GROUP)
+}
+
 impl Disk {
     /// The file of a piece.
     pub(super) fn path(&self, piece: u64) -> String {
-        format!("disks/{}/{:06}/{piece:08}", self.name, piece / GROUP)
+        format!("{DISKS}/{}/{}/{piece:08}", self.name, group_name(piece))
     }
 
     /// The length of a piece. The last one may be short.
@@ -93,7 +99,7 @@ impl Manifest {
     pub(super) fn guess(files: &Files) -> Result<Self> {
         let mut disks: Vec<Disk> = Vec::new();
         for path in files.paths() {
-            let ["disks", name, _, piece] = path.split('/').collect::<Vec<_>>()[..] else {
+            let [DISKS, name, _, piece] = path.split('/').collect::<Vec<_>>()[..] else {
                 continue;
             };
             if disks.last().is_none_or(|last| last.name != name) {

@@ -1,7 +1,7 @@
 //! Backups of VMs and volumes in restic repositories. With its location and password, a repository can be listed, verified and
 //! pruned while no node answers.
 //!
-//! * `store`, `restore`: from volumes to a backup, and back; `manifest`: the files of a backup
+//! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant, and which a schedule keeps
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
@@ -12,6 +12,7 @@ mod choose;
 mod directory;
 mod location;
 mod manifest;
+mod pieces;
 mod rclone;
 mod repository;
 mod restore;
@@ -32,6 +33,8 @@ use unibody_client::Target;
 use unibody_state::{BackupJob, BackupSchedule};
 
 use crate::caller::Caller;
+
+const NOT_FREED: &str = "the backup was made, but old ones keep their space";
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.
 pub fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
@@ -231,8 +234,9 @@ pub fn prepare_schedule(
     })
 }
 
-/// One run of a schedule: makes a backup, and forgets those that the schedule no longer keeps.
-pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<()> {
+/// One run of a schedule: makes a backup, and forgets those that the schedule no longer keeps. Returns false if their space
+/// is left to [`prune_scheduled`], because another program uses the repository.
+pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<bool> {
     caller.needs_cleanup();
     let repository = access::open_known(target, &job.location, caller)?;
     let stored = store::store(target, &repository, job, (true, false), caller)?;
@@ -243,10 +247,16 @@ pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Resul
         .iter()
         .find(|now| now.job == *job)
     {
-        Some(schedule) => forget_old(&repository, schedule, &stored.backup, caller)
-            .context("the backup was made, but old ones keep their space"),
-        None => Ok(()),
+        Some(schedule) => forget_old(&repository, schedule, &stored.backup, caller).context(NOT_FREED),
+        None => Ok(true),
     }
+}
+
+/// Frees the space that runs of schedules have left, unless another program still uses the repository.
+pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Result<()> {
+    caller.needs_cleanup();
+    let pruned = access::open_known(target, location, caller).and_then(|repository| repository.prune());
+    pruned.map(drop).context(NOT_FREED)
 }
 
 /// Forgets the backups of a schedule that it no longer keeps. Never the new one, whatever the clocks have said.
@@ -255,7 +265,7 @@ fn forget_old(
     schedule: &BackupSchedule,
     new: &Backup,
     caller: &Caller,
-) -> Result<()> {
+) -> Result<bool> {
     let (mut backups, job) = (repository.backups()?, &schedule.job);
     backups.retain(|Backup { label, .. }| label.scheduled && (&label.name, label.vm) == (&job.name, job.vm));
     let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
@@ -265,17 +275,18 @@ fn forget_old(
         .map(|(backup, _)| backup)
         .collect();
     match old.is_empty() {
-        true => Ok(()),
+        true => Ok(true),
         false => forget(repository, &old, caller),
     }
 }
 
-/// Removes backups, and frees their space unless another program uses the repository.
-fn forget(repository: &Repository, backups: &[&Backup], caller: &Caller) -> Result<()> {
+/// Removes backups, and frees their space unless another program uses the repository. Returns whether it is freed.
+fn forget(repository: &Repository, backups: &[&Backup], caller: &Caller) -> Result<bool> {
     repository.forget(backups)?;
     let pruned = repository.prune();
     if let Some(other) = pruned.context("the space of forgotten backups was not freed")? {
         caller.warn(format!("{other} uses the repository, so the space is freed by the next `forget`, or by `unibody backup prune`"));
+        return Ok(false);
     }
-    Ok(())
+    Ok(true)
 }

@@ -1,12 +1,8 @@
-//! Makes a backup: takes a snapshot, and stores the pieces in which it may differ from that of the last backup.
-//!
-//! The snapshot stays for the next run. A piece is taken over unread only if the parent backup was made from a snapshot that
-//! the volume still has, the disks say that the piece has not changed since, and the parent has its file in full.
+//! Makes a backup: takes a snapshot, finds the parent backup, and stores what may differ. The snapshot stays for the next run.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -14,12 +10,12 @@ use unibody_client::Target;
 use unibody_client::snapshots::Kind;
 use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
 
-use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, PIECE, Source};
-use super::repository::{Backup, Content, Files, Label, NewBackup, NewFile, Repository};
+use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, Source};
+use super::pieces::{Transfer, plan};
+use super::repository::{Backup, Label, NewBackup, Repository, Writer};
 use super::watch;
 use crate::caller::Caller;
 use crate::snapshot_reader::Reader;
-use crate::volume_io::{Client, zeros};
 use crate::{host, image};
 
 /// How long the snapshot of a backup waits for the next one, seconds.
@@ -156,108 +152,6 @@ fn find_disks(
     Ok(disks)
 }
 
-/// Sets the size of a disk. Returns the pieces that may have data, each with whether the parent's file can stand for it.
-fn plan(target: &Target, disk: &mut Disk, parent: Option<(&Disk, &Files)>) -> Result<Vec<(u64, bool)>> {
-    let changes = |since| target.changes(&disk.name, &disk.source.snapshot, since);
-    // The older snapshot may go at any time.
-    let since =
-        parent.and_then(|(old, files)| Some((changes(Some(old.source.snapshot.clone())).ok()?, old, files)));
-    let Some((changes, old, files)) = since.filter(|(changes, old, _)| changes.size >= old.size) else {
-        let all = changes(None)?;
-        disk.size = all.size;
-        return Ok(all.pieces.into_iter().map(|piece| (piece, false)).collect());
-    };
-    disk.size = changes.size;
-    let changed: BTreeSet<_> = changes.pieces.into_iter().collect();
-    let pieces: BTreeSet<_> = changed.iter().chain(&old.pieces).copied().collect();
-    let is_there = |piece| files.size(&disk.path(piece)) == Some(disk.len(piece) as u64);
-    let planned = |piece| (piece, !changed.contains(&piece) && is_there(piece));
-    Ok(pieces.into_iter().map(planned).collect())
-}
-
-/// Reads the pieces of a snapshot, on any thread.
-#[derive(Clone)]
-struct Pieces {
-    /// `None` after an error.
-    client: Arc<Mutex<Option<Client>>>,
-    /// The bytes that the whole run has read.
-    read: Arc<AtomicU64>,
-    /// See [`watch`].
-    is_tight: Arc<AtomicBool>,
-    caller: Caller,
-}
-
-impl Pieces {
-    fn read(&self, piece: u64, len: usize) -> Result<Vec<u8>> {
-        self.caller.check()?;
-        ensure!(
-            !self.is_tight.load(Ordering::Relaxed),
-            "a disk is full, and the guest needs the space that the snapshot of this run holds: make room, or stop the guest, and run it again"
-        );
-        let mut guard = self.client.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut client = guard
-            .take()
-            .context("a volume can not be read: see `unibody status`")?;
-        let bytes = image::read_range(&mut client, piece * PIECE, len)?.to_vec();
-        *guard = Some(client);
-        self.read.fetch_add(len as u64, Ordering::Relaxed);
-        Ok(bytes)
-    }
-}
-
-/// The files of the new backup, in the order of their paths.
-struct NewFiles {
-    /// It gets each piece that has a file. `None` once it is written.
-    manifest: Option<Manifest>,
-    definition: Option<String>,
-    /// For each disk of the manifest.
-    readers: Vec<Pieces>,
-    /// Disk, piece, and whether it is unchanged.
-    left: VecDeque<(usize, u64, bool)>,
-    total: usize,
-    caller: Caller,
-}
-
-impl NewFiles {
-    fn next_file(&mut self) -> Result<Option<NewFile>> {
-        let new = |path: &str, bytes| NewFile {
-            path: path.to_owned(),
-            content: Content::New(bytes),
-        };
-        while let (Some((number, piece, is_unchanged)), Some(manifest)) =
-            (self.left.pop_front(), &mut self.manifest)
-        {
-            self.caller
-                .progress("backup", (self.total - self.left.len()) as u64, self.total as u64);
-            let (disk, reader) = (&mut manifest.disks[number], self.readers[number].clone());
-            let len = disk.len(piece);
-            let content = match is_unchanged {
-                true => Content::Unchanged(len as u64, Box::new(move || reader.read(piece, len))),
-                false => match reader.read(piece, len)? {
-                    bytes if zeros(&bytes) => continue,
-                    bytes => Content::New(bytes),
-                },
-            };
-            disk.pieces.push(piece);
-            let path = disk.path(piece);
-            return Ok(Some(NewFile { path, content }));
-        }
-        if let Some(manifest) = self.manifest.take() {
-            return Ok(Some(new(MANIFEST, serde_json::to_vec(&manifest)?)));
-        }
-        Ok(self
-            .definition
-            .take()
-            .map(|text| new(DEFINITION, text.into_bytes())))
-    }
-}
-
-impl Drop for NewFiles {
-    fn drop(&mut self) {
-        self.caller.end_stage();
-    }
-}
-
 /// Backs up a VM or volume. With `is_full` nothing is taken over from an earlier backup unread.
 pub(super) fn store(
     target: &Target,
@@ -314,7 +208,7 @@ pub(super) fn store(
             let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
             let mut old = Manifest::read(&index, &files).ok()?.disks;
             old.retain(has_source);
-            old.iter().any(is_proof).then(|| (old, Arc::new(files)))
+            old.iter().any(is_proof).then_some((old, files))
         });
 
     let is_fresh = |disk: &&Disk| disk.source.snapshot == snapshots.name;
@@ -329,20 +223,14 @@ pub(super) fn store(
             .unwrap_or_else(|| crate::now().as_secs()),
     };
     // The clones outlive the connections to them.
-    let (mut clones, read) = (Vec::new(), Arc::<AtomicU64>::default());
-    let is_tight = Arc::<AtomicBool>::default();
-    let (mut planned, mut readers, mut left) = (Vec::new(), Vec::new(), VecDeque::new());
+    let mut clones = Vec::new();
+    let (mut planned, mut sources) = (Vec::new(), Vec::new());
     for (number, (mut disk, _)) in disks.into_iter().enumerate() {
         caller.check()?;
         let old = parent
             .as_ref()
-            .and_then(|(old, files)| Some((old.iter().find(|old| old.name == disk.name)?, &**files)));
+            .and_then(|(old, files)| Some((old.iter().find(|old| old.name == disk.name)?, files)));
         let pieces = plan(target, &mut disk, old)?;
-        left.extend(
-            pieces
-                .into_iter()
-                .map(|(piece, is_unchanged)| (number, piece, is_unchanged)),
-        );
         clones.push(Reader::open(target, &disk.name, &disk.source.snapshot, caller)?);
         let client = image::connect(clones[number].socket())?;
         ensure!(
@@ -350,45 +238,51 @@ pub(super) fn store(
             "the snapshot of {} has two sizes",
             disk.name
         );
-        readers.push(Pieces {
-            client: Arc::new(Mutex::new(Some(client))),
-            read: Arc::clone(&read),
-            is_tight: Arc::clone(&is_tight),
-            caller: caller.clone(),
-        });
+        sources.push((pieces, client));
         planned.push(disk);
     }
-    let mut files = NewFiles {
-        manifest: Some(Manifest {
-            format: FORMAT,
-            definition: definition.as_ref().map(String::len),
-            disks: planned,
-        }),
-        definition,
-        readers,
-        total: left.len(),
-        left,
-        caller: caller.clone(),
-    };
     let new = NewBackup {
         label,
         after: earlier.last(),
-        parent: parent.map(|(_, files)| files),
+        parent: parent.as_ref().map(|(_, files)| files.id.clone()),
+    };
+    let (read, is_tight) = (AtomicU64::default(), AtomicBool::default());
+    let last = || {
+        index
+            .files(earlier.last()?)
+            .ok()
+            .filter(|files| files.lost.is_empty())
+    };
+    let transfer = Transfer {
+        earlier: parent.map(|(_, files)| files).or_else(last),
+        read: &read,
+        is_tight: &is_tight,
+        caller,
+    };
+    let write = |writer: &Writer<'_>| {
+        let disks = transfer.store(writer, &mut planned, sources);
+        caller.end_stage();
+        let manifest = Manifest {
+            format: FORMAT,
+            definition: definition.as_ref().map(String::len),
+            disks: planned,
+        };
+        let mut entries = vec![disks?, writer.file(MANIFEST, &serde_json::to_vec(&manifest)?)?];
+        if let Some(text) = &definition {
+            entries.push(writer.file(DEFINITION, text.as_bytes())?);
+        }
+        anyhow::Ok(entries)
     };
     let backup = watch::beside(target, &names, &is_tight, || {
-        repository.store(
-            (lock, index),
-            new,
-            std::iter::from_fn(move || files.next_file().transpose()),
-            |index, files| Manifest::read(index, files)?.check(index, files),
-        )
+        repository.store((lock, index), new, write, |index, files| {
+            Manifest::read(index, files)?.check(index, files)
+        })
     })?;
     drop(clones);
     snapshots.replace_earlier();
-    let read = read.load(Ordering::Relaxed);
     Ok(Stored {
         backup,
-        read,
+        read: read.into_inner(),
         location: job.location.clone(),
     })
 }

@@ -130,6 +130,24 @@ pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u
     Ok(volume.memory(0, len))
 }
 
+/// Like [`read_range`], but fills only the MiBs of `bytes` that have a bit in `wanted`. Returns how many bytes these are.
+pub(crate) fn read_parts(volume: &mut Client, at: u64, wanted: u16, bytes: &mut [u8]) -> Result<usize> {
+    const { assert!(PIECE as u64 == unibody_client::snapshots::CHANGE_PART_BYTES) };
+    let (mut left, mut read) = ([0; PIECES], 0);
+    let mut parts: Vec<_> = bytes.chunks_mut(PIECE).enumerate().collect();
+    parts.retain(|(slot, _)| wanted >> slot & 1 != 0);
+    for (slot, part) in &parts {
+        volume.read(at + (slot * PIECE) as u64, slot * PIECE, part.len(), *slot);
+        left[*slot] += 1;
+    }
+    complete_all(volume, &mut left)?;
+    for (slot, part) in parts {
+        part.copy_from_slice(volume.memory(slot * PIECE, part.len()));
+        read += part.len();
+    }
+    Ok(read)
+}
+
 fn complete_all(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
     while left.iter().any(|&left| left > 0) {
         complete(volume, left)?;

@@ -66,6 +66,7 @@ use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Lease, Options, Start};
 use crate::random::random;
 use crate::state_store::Follower;
+use crate::volumes::backups::Runs;
 
 /// Pause between two ticks, in which the agent does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
@@ -90,6 +91,7 @@ pub struct Member {
     address: SocketAddr,
     users: Option<tokio::sync::mpsc::Receiver<TcpStream>>,
     reports: Arc<Reports>,
+    backups: Runs,
     restart: Restart,
 }
 
@@ -219,6 +221,7 @@ impl Member {
             address,
             users: Some(users),
             reports,
+            backups: Runs::default(),
             restart,
         };
         member.reconcile(Cause::Tick);
@@ -243,6 +246,11 @@ impl Member {
     /// The place for the nodes' reports about their disks, which the leader uses.
     pub(crate) fn reports(&self) -> Arc<Reports> {
         Arc::clone(&self.reports)
+    }
+
+    /// The scheduled backups that this node has accepted.
+    pub(crate) fn backups(&self) -> Runs {
+        self.backups.clone()
     }
 
     /// How much copying slows the guests down.

@@ -1,5 +1,7 @@
 //! Answers [`LocalRequest`]s, and puts together the status of the node.
 
+use std::time::Instant;
+
 use serde_json::Value;
 use tokio::sync::oneshot::Sender;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
@@ -67,6 +69,9 @@ impl Member {
             }
             LocalRequest::Cut { volumes, purpose } => return self.cut(volumes, purpose, reply),
             LocalRequest::Survey { survey } => return self.survey(survey, reply),
+            LocalRequest::Backups { ticket, start } => {
+                value(self.backups.answer(ticket, start, Instant::now()))
+            }
             LocalRequest::Restart => self.prepare_restart().map(null).map_err(NodeError::Wrong),
             LocalRequest::RestartStatus => value(&self.restart.status),
             LocalRequest::Programs => {

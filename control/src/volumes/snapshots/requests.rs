@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibody_client::snapshots::{
-    Action, Changes, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary,
-};
+use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
 use unibody_state::{
@@ -127,7 +125,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
                     .ok_or_else(|| Refused::NoSnapshot(format!("{name} of volume {}", volume.name)))
             };
             let (snapshot, since) = (find(name)?, since.as_ref().map(find).transpose()?);
-            let pieces = changes(
+            let found = changes(
                 site,
                 &state,
                 &volume.name,
@@ -147,10 +145,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
                     .into());
                 }
             }
-            return Ok(json!(Changes {
-                size: snapshot.size,
-                pieces: pieces.into_iter().collect()
-            }));
+            return Ok(json!(found));
         }
         &Action::Schedule(schedule) => site.commit(Command::Snapshots(SnapshotCommand::Schedule {
             volumes,

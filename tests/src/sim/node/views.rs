@@ -273,16 +273,17 @@ impl World {
                         let store = self.node(disk).and_then(|node| self.nodes[node].store.as_ref());
                         store.map(|store| store.find_changes(portion, &view, Some(&since), &mut rows));
                         if rows.iter().any(|(column, rows)| {
-                            *column == span.chunk && rows >> (span.extent / 16) & 1 != 0
+                            let (row, stripe) = (usize::from(span.extent / 16), span.extent % 16);
+                            *column == span.chunk && rows[row] >> stripe & 1 != 0
                         }) {
                             continue;
                         }
                     }
                     let mut slots = config.chunks[c as usize].iter();
                     let slot = slots.find(|slot| slot.disk == node.uuid && slot.state == SlotState::InSync);
-                    let misses = |(chunk, regions): &(ChunkRef, u64)| {
+                    let misses = |(chunk, regions): &(ChunkRef, [u16; 64])| {
                         slot.is_some_and(|slot| (c, slot.incarnation) == (chunk.key.chunk, chunk.incarnation))
-                            && regions >> (offset >> 20) & 1 == 0
+                            && regions[(offset >> 20) as usize] >> (offset >> 16 & 15) & 1 == 0
                             && chunk.key.layer == config.head
                     };
                     if found.iter().any(misses) {

@@ -36,7 +36,7 @@ impl<'a> Far<'a> {
             Schedule(new) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
                 (DetachArgs::default(), false)
             }
-            Schedule(_) | Disconnect | Scheduled => return Ok(None),
+            Schedule(_) | Disconnect | Scheduled { .. } => return Ok(None),
         };
         let Some(client) = detach.cluster(&args.node)? else {
             return Ok(None);
@@ -157,7 +157,7 @@ impl<'a> Far<'a> {
                     location: self.location.clone(),
                 })
             }),
-            BackupCommand::Disconnect | BackupCommand::Scheduled => {
+            BackupCommand::Disconnect | BackupCommand::Scheduled { .. } => {
                 unreachable!("they open no repository for a user")
             }
         }

@@ -3,17 +3,18 @@
 mod far;
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Target;
-use unibody_client::backups::BackupSettings;
+use unibody_client::backups::{BackupSettings, STOP_TIMEOUT, UNPRUNED};
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
     Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored, Verified,
-    VerifyBackups, connect, prepare_schedule, prune, run_scheduled,
+    VerifyBackups, connect, prepare_schedule, prune, prune_scheduled, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
 use unibody_state::{BackupJob, BackupSchedule, Schedule};
@@ -27,9 +28,6 @@ use crate::output::{self, Out};
 const RANGES_SHOWN: usize = 50;
 /// The niceness of a scheduled run. Guests come first.
 const NICENESS: i32 = 10;
-
-/// How long a scheduled run may take to end when its node asks for that.
-const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 #[derive(Args)]
 pub(crate) struct BackupArgs {
@@ -99,7 +97,11 @@ enum BackupCommand {
     Disconnect,
     /// One run of a schedule, which a node starts.
     #[command(hide = true)]
-    Scheduled,
+    Scheduled {
+        /// Only free the space of forgotten backups.
+        #[arg(long)]
+        prune: bool,
+    },
 }
 
 #[derive(Args)]
@@ -299,7 +301,7 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
             args.node.target()?.disconnect_repository(&location)?;
             out.done("", &json!({ "disconnected": location }))
         }
-        BackupCommand::Scheduled => scheduled(&args.node.target()?, caller),
+        BackupCommand::Scheduled { prune } => scheduled(&args.node.target()?, *prune, caller),
     }
 }
 
@@ -481,7 +483,7 @@ fn schedules_text(settings: &BackupSettings) -> String {
 }
 
 /// A run that a node has started. See `unibody_control::volumes::backups`.
-fn scheduled(target: &Target, caller: &Caller) -> Result<()> {
+fn scheduled(target: &Target, only_prunes: bool, caller: &Caller) -> Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     let schedule: BackupSchedule = serde_json::from_str(&line).context("only a node starts this command")?;
@@ -490,9 +492,15 @@ fn scheduled(target: &Target, caller: &Caller) -> Result<()> {
     std::thread::spawn(|| {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         signal_hook::low_level::raise(signal_hook::consts::SIGTERM).ok();
-        // A run that hangs on its repository cannot be cancelled, and would block all schedules.
+        // A run that hangs on its repository cannot be cancelled, and would block other schedules.
         std::thread::sleep(STOP_TIMEOUT);
         signal_hook::low_level::raise(signal_hook::consts::SIGKILL).ok();
     });
-    run_scheduled(&schedule.job, target, caller)
+    if only_prunes {
+        return prune_scheduled(&schedule.job.location, target, caller);
+    }
+    if !run_scheduled(&schedule.job, target, caller)? {
+        writeln!(std::io::stdout(), "{UNPRUNED}")?;
+    }
+    Ok(())
 }

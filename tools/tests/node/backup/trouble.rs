@@ -1,9 +1,5 @@
 //! Backups beside other programs, damage, wrong clocks, and repositories and disks that are full.
 
-#[allow(dead_code)]
-#[path = "../../../../control/jobs/src/backup/repository/cipher.rs"]
-mod cipher;
-
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -12,10 +8,8 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use unibody_harness::{skip, stdout};
 
-use super::{PIECE, Scene, wait};
+use super::{MIB, PIECE, Scene, cipher, wait};
 use crate::node::common::{Place, create_unmirrored, program, runs, serve};
-
-const MIB: u64 = 1 << 20;
 
 impl Scene {
     /// Writes so many MiB that do not compress.
@@ -23,7 +17,7 @@ impl Scene {
         self.write_bytes(0, (mebibytes * MIB) as usize, seed);
     }
 
-    fn files(&self, kind: &str) -> Vec<PathBuf> {
+    pub(super) fn files(&self, kind: &str) -> Vec<PathBuf> {
         let found = stdout(
             Command::new("find")
                 .arg(Path::new(&self.repository).join(kind))
@@ -150,6 +144,40 @@ fn nothing_is_removed_while_another_program_has_a_lock() {
     scene.node.run(&["backup", "prune"]);
     assert!(scene.data_bytes() + 8192 < before);
     scene.restic(&["check", "--read-data"]);
+}
+
+#[test]
+fn a_scheduled_run_beside_another_leaves_its_packs_alone_and_asks_for_a_prune() {
+    let scene = Scene::new();
+    scene.write_much(2, 3);
+    scene
+        .node
+        .run(&scene.with(&["backup", "schedule", "v", "--weekly", "1"]));
+    super::last_run(&scene.node);
+    let schedule = scene.node.json(&["backup", "schedule"])["schedules"][0].clone();
+    let says = |arguments: &[&str]| {
+        let mut run = scene.command(arguments).stdin(Stdio::piped()).spawn().unwrap();
+        let mut input = run.stdin.take().unwrap();
+        writeln!(input, "{schedule}").unwrap();
+        let output = run.wait_with_output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    scene.write_much(2, 0);
+    let mut other = scene.stopped_run();
+    // The packs look like those of a run that has not written its index yet.
+    scene
+        .files("index")
+        .into_iter()
+        .for_each(|file| std::fs::remove_file(file).unwrap());
+    let said = says(&["backup", "scheduled"]);
+    other.kill().unwrap();
+    other.wait().unwrap();
+    assert_eq!(said.trim(), unibody_client::backups::UNPRUNED);
+    assert!(scene.files("index").len() == 1 && scene.data_bytes() > 2 * MIB);
+    says(&["backup", "scheduled", "--prune"]);
+    assert!(scene.data_bytes() < MIB);
+    scene.restore(&scene.node, "v", "new", "model");
 }
 
 #[test]

@@ -24,11 +24,9 @@ pub(super) const LOCKS: &str = "locks";
 /// What has happened in a backup or a prune.
 #[derive(Default)]
 pub(super) struct Run {
-    /// The first failure to read the source or to write. The library only logs some of them, and goes on.
+    /// The first failure of the library to write. It only logs some of them, and goes on.
     pub(super) failure: Option<String>,
-    /// The file that would make the backup visible. It is held back until the backup is checked.
-    pub(super) snapshot: Option<(Id, Vec<u8>)>,
-    /// The packs that the library has written.
+    /// The packs that a backup has written.
     pub(super) packs: BTreeSet<PackId>,
     /// The library's changes of the index become [`Pending`].
     pub(super) defers_index: bool,
@@ -125,7 +123,7 @@ impl Backend {
     }
 
     /// Notes a failure that has to end the run.
-    pub(super) fn note<T>(&self, result: Result<T>) -> RusticResult<T> {
+    fn note<T>(&self, result: Result<T>) -> RusticResult<T> {
         if let Err(error) = &result {
             self.run().failure.get_or_insert_with(|| format!("{error:#}"));
         }
@@ -255,12 +253,8 @@ impl WriteBackend for Backend {
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         let (content, defers_index) = (content.slice().concat(), self.run().defers_index);
         match kind {
-            FileType::Snapshot => self.run().snapshot = Some((*id, content)),
             FileType::Index if defers_index => drop(self.pending().added.insert(*id, content.into())),
             _ => self.note(self.write(kind, id, &content))?,
-        }
-        if kind == FileType::Pack {
-            self.run().packs.insert((*id).into());
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! restic's encryption and hashes, for the files that `rustic_core` does not write: locks, and mended packs and indexes.
+//! restic's encryption and hashes, for the files that `rustic_core` does not write: locks, new backups, and what is mended.
 
 use aes256ctr_poly1305aes::aead::Aead;
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key};
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 const NONCE: usize = 16;
 /// The first byte of a file whose JSON is compressed.
-const COMPRESSED: u8 = 2;
+pub(super) const COMPRESSED: u8 = 2;
 
 /// The name of a file or part with this content.
 pub(super) fn hash(bytes: &[u8]) -> Id {

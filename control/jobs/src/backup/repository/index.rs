@@ -21,7 +21,7 @@ const OVERHEAD: u32 = 512;
 
 /// The files of a backup.
 pub(in crate::backup) struct Files {
-    pub(super) id: String,
+    pub(in crate::backup) id: String,
     pub(super) nodes: BTreeMap<String, Node>,
     /// The directories that cannot be read, each with a slash at its end.
     pub(in crate::backup) lost: Vec<String>,
@@ -100,7 +100,7 @@ impl Index {
     }
 
     /// The length of a part, if it is in the index, and its pack is there and long enough.
-    fn length(&self, id: &DataId) -> Option<usize> {
+    pub(super) fn length(&self, id: &DataId) -> Option<usize> {
         let entry = self.indexed.get_index_entry(id).ok()?;
         let end = entry.location.offset.saturating_add(entry.location.length);
         (*self.packs.get(&entry.pack)? >= end).then(|| entry.data_length() as usize)

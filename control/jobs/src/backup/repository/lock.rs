@@ -145,6 +145,23 @@ fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Optio
     }
 }
 
+/// Whether another program seems to be at work in the repository.
+pub(super) fn has_company(backend: &Backend, cipher: &Cipher) -> bool {
+    let own = backend.lock_name().clone();
+    let read = |name: &str| {
+        let sealed = backend.storage.read((LOCKS, name), None).ok()?;
+        cipher.open_json::<LockFile>(&sealed).ok()?
+    };
+    backend
+        .storage
+        .list(LOCKS)
+        .unwrap_or_default()
+        .iter()
+        .any(|(name, _)| {
+            own.as_ref() != Some(name) && read(name).is_some_and(|other| !other.is_old() && !other.is_dead())
+        })
+}
+
 /// Writes a lock file, and returns its name.
 fn write(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<String> {
     let sealed = cipher.seal_json(&LockFile::new(exclusive))?;

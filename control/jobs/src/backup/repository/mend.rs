@@ -9,20 +9,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
-use rustic_core::repofile::{BlobType, IndexBlob, IndexFile, IndexPack, PackId};
+use rustic_core::repofile::{IndexBlob, IndexFile, IndexPack, PackId};
 use rustic_core::{FileType, Id};
-use serde_json::json;
 
 use super::Repository;
-use super::cipher::{Cipher, bytes_of, hash};
+use super::cipher::hash;
+use super::lock;
+use super::pack::{build, entry, is_intact};
 
 /// Packs in one new index file.
 const PACKS_IN_FILE: usize = 100;
 /// How often the index is listed again if a file has gone before it was read.
 const LISTINGS_MAX: usize = 3;
-/// The bits of the first byte of an entry in the header of a pack.
-const TREE: u8 = 1;
-const COMPRESSED: u8 = 2;
 
 type IndexFiles = Vec<(Id, IndexFile)>;
 
@@ -34,64 +32,6 @@ pub(super) struct Adopted {
     sizes: BTreeMap<PackId, u32>,
     /// What is intact of damaged packs that no index file has. An index with these is only for reading: never write it.
     pub(super) remains: Vec<IndexPack>,
-}
-
-/// The parts that the header at the end of a pack lists. `None` if that is damaged.
-fn parse_header(cipher: &Cipher, pack: &[u8]) -> Option<Vec<IndexBlob>> {
-    let (rest, len) = pack.split_last_chunk()?;
-    let at = rest.len().checked_sub(u32::from_le_bytes(*len) as usize)?;
-    let header = cipher.open(&rest[at..])?;
-    let number = |bytes: &mut &[u8]| Some(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?));
-    let (mut left, mut blobs, mut offset) = (&header[..], Vec::new(), 0u32);
-    while let Some(&kind) = left.split_off_first() {
-        let length = number(&mut left)?;
-        let plain = match kind & COMPRESSED {
-            0 => None,
-            _ => Some(number(&mut left)?),
-        };
-        let id = Id::new(left.split_off(..32)?.try_into().ok()?);
-        let kind = if kind & TREE == 0 { "data" } else { "tree" };
-        let blob = json!({ "id": id, "type": kind, "offset": offset, "length": length, "uncompressed_length": plain });
-        blobs.push(serde_json::from_value(blob).ok()?);
-        offset = offset.checked_add(length)?;
-    }
-    (offset as usize == at).then_some(blobs)
-}
-
-/// A pack of parts that are encrypted already.
-fn build(cipher: &Cipher, parts: &[(IndexBlob, Vec<u8>)]) -> Result<Vec<u8>> {
-    let (mut pack, mut header) = (Vec::new(), Vec::new());
-    for (blob, sealed) in parts {
-        let plain = blob.location.uncompressed_length;
-        let tree = if blob.tpe == BlobType::Tree { TREE } else { 0 };
-        header.push(tree | plain.map_or(0, |_| COMPRESSED));
-        header.extend(blob.location.length.to_le_bytes());
-        header.extend(plain.into_iter().flat_map(|len| len.get().to_le_bytes()));
-        header.extend(bytes_of(&blob.id));
-        pack.extend(sealed);
-    }
-    let header = cipher.seal(&header)?;
-    pack.extend(&header);
-    pack.extend(u32::try_from(header.len())?.to_le_bytes());
-    Ok(pack)
-}
-
-fn is_intact(cipher: &Cipher, blob: &IndexBlob, sealed: &[u8]) -> bool {
-    let plain = cipher
-        .open(sealed)
-        .and_then(|bytes| match blob.location.uncompressed_length {
-            Some(_) => zstd::decode_all(&bytes[..]).ok(),
-            None => Some(bytes),
-        });
-    plain.is_some_and(|plain| hash(&plain) == *blob.id)
-}
-
-fn entry(cipher: &Cipher, id: Id, pack: &[u8]) -> Option<IndexPack> {
-    Some(IndexPack {
-        id: id.into(),
-        blobs: parse_header(cipher, pack)?,
-        ..IndexPack::default()
-    })
 }
 
 impl Repository {
@@ -212,6 +152,27 @@ impl Repository {
     /// Mends the index, and writes it. `suspects` are packs from which a read has failed.
     pub(super) fn mend(&self, suspects: &BTreeSet<PackId>) -> Result<()> {
         let Adopted { files, sizes, .. } = self.adopt(false)?;
+        self.drop_broken(files, &sizes, suspects)
+    }
+
+    /// The same before a new backup. Beside other runs, packs without an index are probably theirs, and are not read.
+    pub(super) fn mend_for_run(&self) -> Result<()> {
+        if lock::has_company(&self.backend, &self.cipher) {
+            let files = self.index_files()?;
+            let is_intact = self.backend.pending().removed.is_empty();
+            if is_intact {
+                return self.drop_broken(files, &self.backend.packs()?, &BTreeSet::new());
+            }
+        }
+        self.mend(&BTreeSet::new())
+    }
+
+    fn drop_broken(
+        &self,
+        files: IndexFiles,
+        sizes: &BTreeMap<PackId, u32>,
+        suspects: &BTreeSet<PackId>,
+    ) -> Result<()> {
         let (mut broken, mut rescued) = (BTreeSet::new(), Vec::new());
         for pack in files.iter().flat_map(|(_, file)| &file.packs) {
             let size = sizes.get(&pack.id).copied().unwrap_or_default();
@@ -257,33 +218,4 @@ pub(super) fn packs_in(files: &[(Id, IndexFile)]) -> BTreeSet<PackId> {
         .iter()
         .flat_map(|(_, file)| file.packs.iter().chain(&file.packs_to_delete));
     packs.map(|pack| pack.id).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use rustic_core::repofile::MasterKey;
-
-    use super::*;
-
-    #[test]
-    fn a_header_is_read_as_it_was_built_or_not_at_all() {
-        let cipher = Cipher::new(&MasterKey::new());
-        let part = |kind: &str, offset: u32, plain: Option<u32>| {
-            let blob = json!({ "id": Id::random(), "type": kind, "offset": offset, "length": 40, "uncompressed_length": plain });
-            (serde_json::from_value::<IndexBlob>(blob).unwrap(), vec![7; 40])
-        };
-        let parts = [
-            part("data", 0, None),
-            part("tree", 40, Some(9)),
-            part("data", 80, Some(1)),
-        ];
-        let mut pack = build(&cipher, &parts).unwrap();
-        assert_eq!(parse_header(&cipher, &pack).unwrap(), parts.map(|(blob, _)| blob));
-        for at in 0..pack.len() {
-            assert_eq!(parse_header(&cipher, &pack[..at]), None);
-            pack[at] ^= 0x81;
-            assert_eq!(parse_header(&cipher, &pack).is_some(), at < 120);
-            pack[at] ^= 0x81;
-        }
-    }
 }

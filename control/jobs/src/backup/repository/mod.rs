@@ -3,7 +3,8 @@
 //! A backup is one of restic's snapshots. It has the tags `unibody` and `vm` or `volume`, and one directory with the name
 //! of its VM or volume. Paths in this module are relative to that directory.
 //!
-//! * `backend`: the files as the library sees them; `source`: what it stores; `index`: what it reads
+//! * `backend`: the files as the library sees them; `index`: what it reads
+//! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack
 //! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
 
 mod backend;
@@ -11,27 +12,27 @@ mod cipher;
 mod index;
 mod lock;
 mod mend;
+mod pack;
+mod packer;
 mod prune;
-mod source;
+mod writer;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail};
 use backend::{Backend, guard};
-use cipher::Cipher;
+use cipher::{Cipher, hash};
 pub(super) use index::{Files, Index};
 pub(super) use lock::Lock;
-use rustic_core::jiff::Timestamp;
-use rustic_core::repofile::{Chunker, PackId, SnapshotFile};
+use rustic_core::jiff::{Timestamp, Zoned};
+use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
-    BackupOptions, ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends,
-    RepositoryOptions, TreeId,
+    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends, RepositoryOptions,
+    TreeId,
 };
 use serde::{Deserialize, Serialize};
-pub(super) use source::{Content, NewFile};
 use unibody_state::BackupRepository;
+pub(super) use writer::{Entry, Writer};
 
 use super::storage::CONFIG;
 use crate::caller::Caller;
@@ -111,8 +112,8 @@ pub(super) struct NewBackup<'a> {
     pub(super) label: Label,
     /// The newest backup of its VM or volume.
     pub(super) after: Option<&'a Backup>,
-    /// The backup from which unchanged files are taken.
-    pub(super) parent: Option<Arc<Files>>,
+    /// The identity of the backup from which unchanged data is taken.
+    pub(super) parent: Option<String>,
 }
 
 /// An open repository.
@@ -284,7 +285,7 @@ impl Repository {
 
     /// The index for a new backup: it has no data that is known to be lost.
     pub(super) fn mended_index(&self) -> Result<Index> {
-        self.mend(&BTreeSet::new())?;
+        self.mend_for_run()?;
         self.load_index()
     }
 
@@ -294,17 +295,17 @@ impl Repository {
         self.mend(&guard(&index.suspects))
     }
 
-    /// Makes a backup of files, which come in the order of their paths. It becomes visible only if it has all of them, a
-    /// new index has all their data, and `check` accepts it. A run that fails frees its space if it can.
+    /// Makes a backup of the entries that `write` returns. It becomes visible only if a new index has all their data, and
+    /// `check` accepts it. A run that fails frees its space if it can.
     pub(super) fn store(
         &self,
         (lock, index): (Lock, Index),
         new: NewBackup<'_>,
-        files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
+        write: impl FnOnce(&Writer<'_>) -> Result<Vec<Entry>>,
         check: impl FnOnce(&Index, &Files) -> Result<()>,
     ) -> Result<Backup> {
-        let mut written = BTreeSet::new();
-        let stored = self.store_locked(index, new, files, check, &mut written);
+        let stored = self.store_locked(index, new, write, check);
+        let written = std::mem::take(&mut self.backend.run().packs);
         drop(lock);
         // What stays is used by the next run, or pruned.
         stored.inspect_err(|_| drop(self.discard(&written)))
@@ -314,9 +315,8 @@ impl Repository {
         &self,
         index: Index,
         NewBackup { label, after, parent }: NewBackup<'_>,
-        files: impl Iterator<Item = Result<NewFile>> + Send + 'static,
+        write: impl FnOnce(&Writer<'_>) -> Result<Vec<Entry>>,
         check: impl FnOnce(&Index, &Files) -> Result<()>,
-        written: &mut BTreeSet<PackId>,
     ) -> Result<Backup> {
         let mut snapshot = SnapshotFile {
             hostname: TAG.into(),
@@ -339,33 +339,33 @@ impl Repository {
                 .tags
                 .add(format!("{ORDER}{}", last.order.saturating_add(1)));
         }
-        let mut options = BackupOptions::default();
-        options.parent_opts.force = parent.is_none();
-        options
-            .parent_opts
-            .parents
-            .extend(parent.iter().map(|parent| parent.id.clone()));
-        let root = PathBuf::from(format!("/{}", label.name));
-        let source = source::Source::new(&self.backend, &root, time, parent, files);
-        let stored = index.indexed.archive(&options, &source, snapshot, &[root]);
-        drop((source, index));
-        let run = std::mem::take(&mut *self.backend.run());
-        *written = run.packs;
-        self.backend.caller.check()?;
-        if let Some(failure) = run.failure {
-            bail!(failure);
-        }
-        let backup = Backup::of(&stored.map_err(|error| self.backend.explain(error))?)
-            .context("the backup has lost its tags")?;
+        snapshot.paths.add(format!("/{}", label.name));
+        snapshot.parent = parent.and_then(|id| id.parse().ok());
+        let writer = Writer::new(&index, &self.cipher, time)?;
+        let top = writer.directory(&label.name, write(&writer)?)?;
+        let (tree, mut summary) = writer.finish(top)?;
+        snapshot.tree = tree;
+        drop(index);
+        let describe = |snapshot: &SnapshotFile| Backup::of(snapshot).context("the backup has lost its tags");
         let index = self.load_index()?;
-        if let Err(why) = index.files(&backup).and_then(|files| check(&index, &files)) {
-            self.disown_damage(&index)?;
-            return Err(
-                why.context("the new backup found damage in the repository, and was dropped: run it again")
-            );
-        }
-        let (id, content) = run.snapshot.context("the backup was not finished")?;
-        self.backend.write(FileType::Snapshot, &id, &content)?;
+        let files = index.files(&describe(&snapshot)?);
+        let files = match files.and_then(|files| check(&index, &files).map(|()| files)) {
+            Ok(files) => files,
+            Err(why) => {
+                self.disown_damage(&index)?;
+                return Err(why.context(
+                    "the new backup found damage in the repository, and was dropped: run it again",
+                ));
+            }
+        };
+        summary.total_files_processed = files.nodes.len() as u64;
+        summary.total_bytes_processed = files.nodes.values().map(|node| node.meta.size).sum();
+        summary.backup_end = Zoned::now();
+        snapshot.summary = Some(summary);
+        let sealed = self.cipher.seal_json(&snapshot)?;
+        snapshot.id = hash(&sealed).into();
+        let backup = describe(&snapshot)?;
+        self.backend.write(FileType::Snapshot, &snapshot.id, &sealed)?;
         // Whoever takes the lock away later sees the backup, and keeps its data.
         if let Err(lost) = self.backend.confirm_lock() {
             self.forget(&[&backup])?;

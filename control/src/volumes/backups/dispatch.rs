@@ -1,0 +1,204 @@
+//! The leader's part: gives the runs that are due to the nodes that own their volumes.
+//!
+//! No run is in the control state. Each round asks all servers what they run, and then reads the state. A run that has ended
+//! in between is seen in both. So a new leader finds the runs of the old one, and no schedule gets a second run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use unibody_client::backups::{BackupOrder, STOP_TIMEOUT};
+use unibody_state::{BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command, NodeId, State};
+
+use super::runs::{Answer, LEASE, RUNS_MAX};
+use super::{FIRST_IS_LATE, LONG_SECONDS, due};
+
+/// After such a silence, a node's runs have ended. The addition is for the node to notice the end of its lease.
+pub(super) const SILENCE: Duration = Duration::from_secs(LEASE.as_secs() + STOP_TIMEOUT.as_secs() + 30);
+
+/// Why a node has not said what it runs.
+pub(crate) enum NoAnswer {
+    /// Its version runs backups only while it leads.
+    Older,
+    Silent,
+}
+
+/// The nodes as the leader reaches them. The calls block.
+pub(crate) trait Nodes {
+    /// The leader itself.
+    fn me(&self) -> NodeId;
+    /// See [`super::Runs::answer`].
+    fn ask(&self, node: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer>;
+    /// The newest state, if this node certainly still leads.
+    fn state_if_leading(&self) -> Option<Arc<State>>;
+}
+
+/// What a node remembers while it leads.
+#[derive(Default)]
+pub(crate) struct Dispatcher {
+    /// The last answers.
+    answers: BTreeMap<NodeId, Answer>,
+    /// Since when nodes have not answered.
+    silent: BTreeMap<NodeId, Instant>,
+    /// A server has an older version. As the leader it would know nothing of runs elsewhere, so all runs stay on the leader.
+    pub(crate) is_mixed: bool,
+    /// By repository: a run that could not prune it, and when that was heard.
+    unpruned: BTreeMap<String, (BackupJob, u64)>,
+    /// Since when schedules have waited for the end of their first run.
+    first: BTreeMap<BackupJob, u64>,
+}
+
+fn owner(state: &State, job: &BackupJob) -> Option<NodeId> {
+    let of_volume = |name: &String| state.volumes.get(name)?.owner;
+    if !job.vm {
+        return of_volume(&job.name);
+    }
+    let vm = state.vms.get(&job.name)?;
+    vm.node.or_else(|| vm.spec.volumes.iter().find_map(of_volume))
+}
+
+impl Dispatcher {
+    fn orders(&self) -> impl Iterator<Item = &BackupOrder> {
+        self.answers.values().flat_map(|answer| &answer.orders)
+    }
+
+    /// Whether a round has anything to do. This costs no request to a node.
+    pub(crate) fn has_work(&self, backups: &Backups, now: u64) -> bool {
+        self.orders().next().is_some()
+            || !self.unpruned.is_empty()
+            || !self.first.is_empty()
+            || due(backups, now).next().is_some()
+    }
+
+    /// Asks all servers, and starts runs. Returns a command for the caller to commit.
+    pub(crate) fn round(
+        &mut self,
+        nodes: &dyn Nodes,
+        servers: &[NodeId],
+        at: Instant,
+        now: u64,
+    ) -> Option<Command> {
+        self.answers.retain(|node, _| servers.contains(node));
+        self.silent.retain(|node, _| servers.contains(node));
+        self.is_mixed = false;
+        for &node in servers {
+            self.ask(nodes, node, None, (at, now));
+        }
+        let is_known = |state: &Arc<State>| state.servers().all(|(node, _)| servers.contains(node));
+        let Some(state) = nodes.state_if_leading().filter(is_known) else {
+            // Another node may lead, so this one must renew no lease.
+            self.answers.values_mut().for_each(|answer| answer.ticket = 0);
+            self.silent.clear();
+            return None;
+        };
+        let mut waiting: Vec<_> = due(&state.backups, now).collect();
+        waiting.retain(|schedule| self.orders().all(|order| order.job != schedule.job));
+        waiting.sort_by_key(|schedule| {
+            let last = schedule
+                .last
+                .as_ref()
+                .filter(|last| last.error.as_deref() != Some(FIRST_IS_LATE));
+            last.map(|last| last.time)
+        });
+        for (location, (job, since)) in self.unpruned.clone() {
+            let waits = |schedule: &&BackupSchedule| schedule.job.location == location;
+            let is_urgent = now.abs_diff(since) > LONG_SECONDS;
+            let others = self.orders().filter(|order| order.job.location == location);
+            let longest = others.map(|order| now.abs_diff(order.time)).max();
+            // A prune needs the repository alone. After a day without a pause it gets one, unless a run seems to hang.
+            if is_urgent && longest.is_none_or(|age| age <= LONG_SECONDS) {
+                waiting.retain(|schedule| !waits(schedule));
+            }
+            if longest.is_none()
+                && !waiting.iter().any(waits)
+                && self.start(nodes, &state, (&job, true), (at, now))
+            {
+                self.unpruned.remove(&location);
+            }
+        }
+        for BackupSchedule { job, .. } in waiting {
+            if !self
+                .orders()
+                .any(|order| order.prune && order.job.location == job.location)
+            {
+                self.start(nodes, &state, (job, false), (at, now));
+            }
+        }
+        self.find_late(&state.backups, now)
+    }
+
+    fn ask(
+        &mut self,
+        nodes: &dyn Nodes,
+        node: NodeId,
+        start: Option<BackupOrder>,
+        (at, now): (Instant, u64),
+    ) {
+        let ticket = self.answers.remove(&node).map_or(0, |answer| answer.ticket);
+        let since = self.silent.remove(&node);
+        match nodes.ask(node, ticket, start) {
+            Ok(mut answer) => {
+                for job in answer.unpruned.drain(..) {
+                    self.unpruned.entry(job.location.clone()).or_insert((job, now));
+                }
+                self.answers.insert(node, answer);
+            }
+            Err(NoAnswer::Older) => self.is_mixed = true,
+            Err(NoAnswer::Silent) => _ = self.silent.insert(node, since.unwrap_or(at)),
+        }
+    }
+
+    /// Starts a run on the owner if that answers, and otherwise on the least busy node. Returns whether it has begun.
+    fn start(
+        &mut self,
+        nodes: &dyn Nodes,
+        state: &State,
+        (job, prune): (&BackupJob, bool),
+        (at, now): (Instant, u64),
+    ) -> bool {
+        // A silent node may run any schedule.
+        if self.silent.values().any(|since| at < *since + SILENCE) {
+            return false;
+        }
+        let owner = owner(state, job).filter(|_| !prune);
+        let able = self
+            .answers
+            .iter()
+            .filter(|(node, _)| !self.is_mixed || **node == nodes.me());
+        let best = able.min_by_key(|&(node, answer)| {
+            let is_vacating = state.nodes.get(node).is_some_and(|node| node.is_vacating());
+            (Some(*node) != owner, is_vacating, answer.orders.len())
+        });
+        let Some((&node, _)) = best.filter(|(_, answer)| answer.orders.len() < RUNS_MAX) else {
+            return false;
+        };
+        let order = BackupOrder {
+            job: job.clone(),
+            time: now,
+            prune,
+        };
+        self.ask(nodes, node, Some(order), (at, now));
+        self.orders().any(|order| order.job == *job)
+    }
+
+    /// The state does not say when a schedule was made. So a first run that is late is recorded as a failure, until it ends.
+    fn find_late(&mut self, backups: &Backups, now: u64) -> Option<Command> {
+        let (before, mut late) = (std::mem::take(&mut self.first), None);
+        for BackupSchedule { job, keep, .. } in backups.schedules.iter().filter(|one| one.last.is_none()) {
+            let began = self
+                .orders()
+                .filter(|order| order.job == *job)
+                .map(|order| order.time);
+            let since = began.chain(before.get(job).copied()).fold(now, u64::min);
+            self.first.insert(job.clone(), since);
+            let limit = if keep.hourly > 0 { 3600 } else { LONG_SECONDS };
+            late = late.or((now - since > limit).then_some(job));
+        }
+        let job = late?.clone();
+        let run = BackupRun {
+            time: now,
+            error: Some(FIRST_IS_LATE.into()),
+        };
+        Some(Command::Backups(BackupCommand::Ran { job, run }))
+    }
+}

@@ -1,0 +1,286 @@
+//! Schedules in virtual time. The runs have no processes: a test ends them.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use unibody_client::api::ClusterStatus;
+use unibody_client::backups::BackupOrder;
+use unibody_dataplane::ids::DiskUuid;
+use unibody_state::fixtures::{add_disk, attach, create_volume, numbered_node};
+use unibody_state::{BackupRepository, FORMAT, NodeId, Schedule, State};
+
+use super::dispatch::SILENCE;
+use super::runs::LEASE;
+use super::*;
+
+/// 2026-12-28, a Monday, at midnight.
+const MONDAY: u64 = 1_798_416_000;
+
+/// So many schedules that keep one weekly backup, and have this last run.
+fn backups(count: usize, daily: u16, last: Value) -> Backups {
+    let schedule = json!({
+        "job": { "name": "v", "vm": false, "location": "/nas" },
+        "keep": { "daily": daily, "weekly": 1 },
+        "last": last,
+    });
+    serde_json::from_value(json!({ "schedules": vec![schedule; count] })).unwrap()
+}
+
+#[test]
+fn a_schedule_that_fails_or_misses_a_period_is_named() {
+    let warned = |count: usize, error: Option<&str>, now| {
+        warnings(&backups(count, 1, json!({ "time": MONDAY, "error": error })), now)
+    };
+    assert!(warned(1, None, MONDAY + 2 * 86_400 - 1).is_empty());
+    assert!(warned(1, None, MONDAY + 2 * 86_400)[0].contains("overdue: its last run began 48 hours ago"));
+    let failed = warned(WARNINGS_MAX + 2, Some("no room"), MONDAY);
+    assert_eq!(failed[0], "the scheduled backup of v to /nas has failed: no room");
+    assert!(failed[WARNINGS_MAX].starts_with("2 more"));
+}
+
+#[test]
+fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {
+    let is_due = |daily: u16, last: Option<(u64, bool)>, now| {
+        let last = last.map(|(time, has_failed)| json!({ "time": time, "error": has_failed.then_some("") }));
+        due(&backups(1, daily, last.unwrap_or_default()), now)
+            .next()
+            .is_some()
+    };
+    assert!(is_due(0, None, MONDAY));
+    assert!(is_due(0, Some((MONDAY - 1, false)), MONDAY));
+    assert!(!is_due(0, Some((MONDAY, false)), MONDAY + 7 * 86_400 - 1));
+    assert!(!is_due(1, Some((MONDAY, false)), MONDAY + 86_399));
+    assert!(is_due(1, Some((MONDAY, false)), MONDAY + 86_400));
+    assert!(!is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS - 1));
+    assert!(is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS));
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Link {
+    Works,
+    LosesAnswers,
+    /// Requests that start a run arrive when the test says so.
+    DelaysStarts,
+    Older,
+}
+
+/// Three nodes, of which the first leads.
+struct World {
+    state: State,
+    runs: [Runs; 3],
+    links: [Link; 3],
+    delayed: RefCell<Vec<(u64, Option<BackupOrder>)>>,
+    has_majority: bool,
+    leader: Dispatcher,
+    at: Instant,
+    now: u64,
+}
+
+impl Nodes for World {
+    fn me(&self) -> NodeId {
+        NodeId(1)
+    }
+
+    fn ask(&self, node: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer> {
+        let n = node.0 as usize - 1;
+        match self.links[n] {
+            Link::Older => return Err(NoAnswer::Older),
+            Link::DelaysStarts if start.is_some() => self.delayed.borrow_mut().push((ticket, start)),
+            Link::LosesAnswers => _ = self.runs[n].answer(ticket, start, self.at),
+            _ => return Ok(self.runs[n].answer(ticket, start, self.at)),
+        }
+        Err(NoAnswer::Silent)
+    }
+
+    fn state_if_leading(&self) -> Option<Arc<State>> {
+        self.has_majority.then(|| self.state.clone().into())
+    }
+}
+
+fn job(name: char) -> BackupJob {
+    BackupJob {
+        name: name.into(),
+        vm: false,
+        location: "/nas".into(),
+    }
+}
+
+impl World {
+    /// Each letter is a volume of that node, with a daily schedule.
+    fn new(volumes: [&str; 3]) -> Self {
+        let (mut state, disk) = (State::default(), DiskUuid(1));
+        state.apply_all([Command::UseFormat { format: FORMAT }]);
+        state.apply_all((1..=3).map(|node| numbered_node(node, 0)));
+        let repository = BackupRepository {
+            location: "/nas".into(),
+            password: "secret".into(),
+            access: Default::default(),
+        };
+        state.apply_all([
+            add_disk(disk, NodeId(1), "d1"),
+            Command::Backups(BackupCommand::Connect(repository)),
+        ]);
+        let keep = Schedule {
+            daily: 1,
+            ..Schedule::default()
+        };
+        for (names, node) in volumes.into_iter().zip(1..) {
+            for job in names.chars().map(job) {
+                state.apply_all([create_volume(&job.name, vec![vec![disk]])]);
+                state.apply_all([
+                    attach(&job.name, NodeId(node), state.volumes[&job.name].generation),
+                    Command::Backups(BackupCommand::Schedule { job, keep }),
+                ]);
+            }
+        }
+        World {
+            state,
+            runs: Default::default(),
+            links: [Link::Works; 3],
+            delayed: RefCell::default(),
+            has_majority: true,
+            leader: Dispatcher::default(),
+            at: Instant::now(),
+            now: MONDAY,
+        }
+    }
+
+    /// Makes a round after so many seconds. Returns what each node runs; `-` is a prune.
+    fn after(&mut self, seconds: u64) -> [String; 3] {
+        (self.at, self.now) = (self.at + Duration::from_secs(seconds), self.now + seconds);
+        let mut leader = std::mem::take(&mut self.leader);
+        if leader.has_work(&self.state.backups, self.now) {
+            let late = leader.round(self, &[1, 2, 3].map(NodeId), self.at, self.now);
+            self.state.apply_all(late);
+        }
+        self.leader = leader;
+        let name = |order: BackupOrder| {
+            if order.prune {
+                "-".to_owned()
+            } else {
+                order.job.name
+            }
+        };
+        self.runs
+            .each_ref()
+            .map(|runs| runs.orders().into_iter().map(name).collect())
+    }
+
+    fn end(&mut self, name: char, is_unpruned: bool) {
+        for runs in &self.runs {
+            if let Some(BackupOrder { job, time, prune }) =
+                runs.orders().into_iter().find(|one| one.job == job(name))
+            {
+                runs.end(&job, is_unpruned);
+                let run = BackupRun { time, error: None };
+                self.state
+                    .apply_all((!prune).then_some(Command::Backups(BackupCommand::Ran { job, run })));
+            }
+        }
+    }
+
+    fn alert(&self) -> Option<String> {
+        let all =
+            crate::alerts::conditions::all(&ClusterStatus::default(), &self.state, Vec::new(), self.now);
+        all.into_iter()
+            .find(|one| one.kind == "backup")
+            .map(|one| one.title)
+    }
+}
+
+#[test]
+fn each_owner_has_two_runs_and_keeps_them_under_a_new_leader() {
+    let mut world = World::new(["a", "bcd", "e"]);
+    assert_eq!(world.after(2), ["a", "bc", "e"]);
+    world.leader = Dispatcher::default();
+    for _ in 0..LEASE.as_secs() {
+        assert_eq!(world.after(2), ["a", "bc", "e"]);
+        assert!(world.runs.iter().all(|runs| runs.has_lease(world.at)));
+    }
+    "abe".chars().for_each(|name| world.end(name, false));
+    assert_eq!(world.after(2), ["", "cd", ""]);
+}
+
+#[test]
+fn the_run_of_a_silent_node_is_repeated_only_after_its_lease() {
+    let mut world = World::new(["", "a", ""]);
+    world.after(2);
+    world.links[1] = Link::LosesAnswers;
+    for second in 1..=SILENCE.as_secs() {
+        assert_eq!(world.after(1), ["", "a", ""]);
+        assert_eq!(world.runs[1].has_lease(world.at), second < LEASE.as_secs());
+    }
+    assert_eq!(world.after(1)[0], "a");
+}
+
+#[test]
+fn a_late_request_and_a_leader_without_a_majority_start_nothing() {
+    let mut world = World::new(["", "a", "b"]);
+    world.links[1] = Link::DelaysStarts;
+    assert_eq!(world.after(2), [""; 3]);
+    world.links[1] = Link::Works;
+    world.after(2);
+    let (ticket, start) = world.delayed.take().remove(0);
+    world.runs[1].answer(ticket, start, world.at);
+    assert_eq!(world.after(2), ["", "a", "b"]);
+
+    world.has_majority = false;
+    world.runs[2].end(&job('b'), false);
+    for _ in 0..LEASE.as_secs() {
+        assert_eq!(world.after(1), ["", "a", ""]);
+    }
+    assert!(!world.runs[1].has_lease(world.at));
+}
+
+#[test]
+fn beside_an_older_node_only_the_leader_has_runs() {
+    let mut world = World::new(["", "a", "bc"]);
+    world.links[2] = Link::Older;
+    assert_eq!(world.after(2), ["ab", "", ""]);
+    world.links[2] = Link::Works;
+    assert_eq!(world.after(2), ["ab", "", "c"]);
+}
+
+#[test]
+fn a_prune_follows_the_last_run_and_gets_a_pause_after_a_day() {
+    let mut world = World::new(["a", "b", ""]);
+    world.after(2);
+    world.end('a', true);
+    assert_eq!(world.after(2), ["", "b", ""]);
+    world.end('b', false);
+    assert_eq!(world.after(2), ["-", "", ""]);
+    assert_eq!(world.after(LONG_SECONDS), ["-", "", ""]);
+    world.end('a', false);
+    assert_eq!(world.after(2), ["a", "b", ""]);
+
+    // Each run is due again before the other ends.
+    let schedules = &mut Arc::make_mut(&mut world.state.backups).schedules;
+    schedules.iter_mut().for_each(|schedule| schedule.keep.hourly = 1);
+    let hours = "ab".repeat(24).chars().position(|name| {
+        world.end(name, true);
+        world.after(3600) == ["-", "", ""]
+    });
+    assert_eq!(hours, Some(26));
+}
+
+#[test]
+fn a_first_run_that_hangs_or_waits_raises_an_alert_until_it_ends() {
+    let mut world = World::new(["abc", "", ""]);
+    world.after(2);
+    world.after(LONG_SECONDS);
+    assert_eq!(world.alert(), None);
+    (0..3).for_each(|_| _ = world.after(2));
+    assert!(world.alert().is_some());
+    let said = warnings(&world.state.backups, world.now);
+    assert_eq!(
+        said.iter()
+            .filter(|text| text.contains("is overdue: its first run"))
+            .count(),
+        3
+    );
+    world.end('a', false);
+    assert_eq!(world.after(2)[0], "bc");
+    "bc".chars().for_each(|name| world.end(name, false));
+    assert_eq!(world.alert(), None);
+}
