@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use unibody_client::status::{DiskStatus, NodeStatus};
+use unibody_client::text::size;
 use unibody_state::{FORMAT_WITH_KEYS, NodeId, State};
 
 /// Most names in one line.
@@ -19,19 +20,25 @@ pub(crate) fn some_of<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> Opti
     }
 }
 
-pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Option<String> {
+pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<String> {
     let kept = Vec::from_iter(
         disks
             .into_iter()
             .filter(|disk| disk.state == "online" && !matches!(&*disk.kind, "memory" | "null")),
     );
     let plain = kept.iter().filter(|disk| !disk.encrypted).count();
-    (plain > 0).then(|| {
+    let plain = (plain > 0).then(|| {
         format!(
             "no encryption on {plain} of {} disks: replace each by one that is formatted with --encrypt",
             kept.len()
         )
-    })
+    });
+    let left = |disk: &DiskStatus| disk.counters.get("unerased_bytes").unwrap_or(0);
+    let unerased = some_of(kept.iter().filter(|disk| left(disk) > 0).map(|disk| &disk.name)).map(|names| {
+        let bytes = size(kept.iter().copied().map(left).sum());
+        format!("former contents may remain, unencrypted, in {bytes} of free space ({names}): wait until it is erased in the background")
+    });
+    plain.into_iter().chain(unerased).collect()
 }
 
 /// All of a cluster but its disks.

@@ -118,8 +118,8 @@ impl Simulator {
         };
         let totals = Mutex::new((Stats::default(), Vec::new()));
         for_each_seed(seeds.clone(), |n| {
-            // A third of the runs each: the first disk formats, format 3, and stamps.
-            let seed = n + n % 3 * UPGRADED;
+            // A third of the runs each: the first disk formats, format 3, and stamps. Half of the last have used disks.
+            let seed = n + (n % 3 + n % 6 / 5) * UPGRADED;
             let run = (self.run)(seed, false);
             let differs = n.is_multiple_of(twice) && run != (self.run)(seed, false);
             let (stats, failed) = &mut *totals

@@ -298,7 +298,7 @@ pub(crate) fn absolute_path(path: &Path) -> std::io::Result<PathBuf> {
 }
 
 /// Whether two paths refer to the same file.
-pub(crate) fn same_path(a: &Path, b: &Path) -> bool {
+pub fn same_path(a: &Path, b: &Path) -> bool {
     let real = |path: &Path| std::fs::canonicalize(path).or_else(|_| std::path::absolute(path));
     a == b || matches!((real(a), real(b)), (Ok(a), Ok(b)) if a == b)
 }

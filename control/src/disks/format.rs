@@ -6,16 +6,17 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use unibody_dataplane::disk::BlockIo;
 use unibody_dataplane::disk::driver::device_name;
 use unibody_dataplane::disk::file::{DiskFile, OpenError as FileError};
 use unibody_dataplane::disk::glance::growth;
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::Backend;
-use unibody_dataplane::disk::{BlockIo, IoError};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::store::format::FOREIGN_BYTES;
 use unibody_dataplane::store::{FormatError, FormatOptions, Store};
 
+use super::erase::erase;
 use super::label::Label;
 use super::{DiskError, signatures};
 use crate::random::random;
@@ -33,7 +34,8 @@ pub fn format_disk(
     format_with_progress(path, size, journal, force, false, &mut |_, _| {})
 }
 
-/// [`format_disk`], with progress reports: `progress(done, all)`, in bytes. With `encrypt`, the first node that opens the disk gives it a key.
+/// [`format_disk`], with progress reports: `progress(done, all)`, in bytes, for each pass over the disk.
+/// With `encrypt`, the first node that opens the disk gives it a key.
 ///
 /// # Errors
 /// See [`format_disk`].
@@ -87,8 +89,8 @@ fn format(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), DiskError> {
     let name = path.display().to_string();
-    let mut disk = OpenDisk::open(&Backend::Path(path.to_path_buf()))?;
-    let disk = disk.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
+    let mut opened = OpenDisk::open(&Backend::Path(path.to_path_buf()))?;
+    let disk = opened.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
     let is_file = device_name(path).is_none();
     if let Some(asked) = size.filter(|&asked| !is_file && asked != disk.size()) {
         return Err(DiskError::Size {
@@ -114,7 +116,24 @@ fn format(
         };
         refuse_known(found, path)?;
     }
-    write_disk(disk, options, encrypt, progress).map_err(|source| DiskError::Format { name, source })
+    let failed = |source| DiskError::Format {
+        name: name.clone(),
+        source,
+    };
+    Store::unformat(disk, options).map_err(failed)?;
+    let options = FormatOptions {
+        force: true,
+        already_zero: erase(&mut opened, progress).map_err(|error| failed(error.into()))?,
+        ..*options
+    };
+    let disk = opened.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
+    // On a disk that could be zeroed, the rest takes no time.
+    let mut progress = |done, all| {
+        if !options.already_zero {
+            progress(done, all);
+        }
+    };
+    write_disk(disk, &options, encrypt, &mut progress).map_err(failed)
 }
 
 fn write_disk(
@@ -123,17 +142,10 @@ fn write_disk(
     encrypt: bool,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), FormatError> {
-    let mut disk = WithProgress {
-        disk,
-        only_erases: encrypt,
-        done: 0,
-        progress,
-    };
-    Store::format(&mut disk, options)?;
-    if encrypt {
-        Label::create(disk.disk, options)?;
+    match encrypt {
+        true => Label::create(disk, options, progress),
+        false => Store::format_with_progress(disk, options, progress),
     }
-    Ok(())
 }
 
 /// How a file got the requested size, so that this can be undone.
@@ -250,56 +262,12 @@ fn first_byte_at_ends(file: &File, len: u64) -> io::Result<Option<u64>> {
     Ok(None)
 }
 
-/// A disk that reports the progress of zeroing, which takes most of the time.
-struct WithProgress<'a> {
-    disk: &'a mut dyn BlockIo,
-    /// Writes are left out, so that an interruption leaves no plain store on a disk that was to be encrypted.
-    only_erases: bool,
-    done: u64,
-    progress: &'a mut dyn FnMut(u64, u64),
-}
-
-impl BlockIo for WithProgress<'_> {
-    fn size(&self) -> u64 {
-        self.disk.size()
-    }
-
-    fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), IoError> {
-        self.disk.read(offset, buf)
-    }
-
-    fn write(&mut self, offset: u64, buf: &[u8]) -> Result<(), IoError> {
-        if self.only_erases {
-            return Ok(());
-        }
-        self.disk.write(offset, buf)
-    }
-
-    fn write_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.disk.write_zeroes(offset, len)?;
-        self.done += len;
-        (self.progress)(self.done, self.disk.size());
-        Ok(())
-    }
-
-    fn allocate(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
-        self.disk.allocate(offset, len)
-    }
-
-    fn flush(&mut self) -> Result<(), IoError> {
-        self.disk.flush()
-    }
-
-    fn known_zero(&mut self, offset: u64, len: u64) -> bool {
-        self.disk.known_zero(offset, len)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
     use std::path::PathBuf;
+    use unibody_dataplane::disk::IoError;
 
     const MIB: u64 = 1 << 20;
 

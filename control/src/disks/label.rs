@@ -1,6 +1,6 @@
 //! The label of an encrypted disk, in its first and last block (`docs/formats/disk.md`).
 //!
-//! `disk format` needs no node, so it can keep no key. It leaves a blank disk with a label. The first node that opens the disk
+//! `disk format` needs no node, so it can keep no key. It leaves only a label. The first node that opens the disk
 //! derives its key from the newest master key, makes the store, and only then writes a check of the key into the label.
 //!
 //! Invariant: nothing is written to a disk whose label has the check of another key.
@@ -15,7 +15,11 @@ use unibody_state::Secret;
 const MAGIC: &[u8; 16] = b"UniBody XTS 256\x01";
 /// Bytes before the label's hash. All lies in one sector, so no write tears it.
 const HASHED: usize = 80;
+/// The check of a disk without a key, whose slots are zero.
 const NO_KEY: [u8; 32] = [0; 32];
+/// The same for slots that have their former contents. Older programs would take these for zeros. To them this is the check of
+/// an unknown key, so they refuse the disk.
+const NO_KEY_UNERASED: [u8; 32] = [0xff; 32];
 
 /// Returns the master keys, the newest last. If the argument is true, that one is fit for a new disk, and durable. The error says
 /// what to do.
@@ -40,6 +44,10 @@ pub fn identify(device: &mut dyn BlockIo) -> Result<DiskUuid, OpenError> {
 }
 
 impl Label {
+    fn is_keyless(&self) -> bool {
+        matches!(self.check, NO_KEY | NO_KEY_UNERASED)
+    }
+
     /// The disk's cipher under a master key, and the check of that.
     fn cipher(&self, master: &Secret) -> (Xts, [u8; 32]) {
         let (mut key, mut check) = ([0; 64], [0; 32]);
@@ -90,7 +98,7 @@ impl Label {
         let last = Label::read(device, end.saturating_sub(BLOCK as u64));
         match first {
             Some(first) => last
-                .filter(|last| last.uuid == first.uuid && first.check == NO_KEY)
+                .filter(|last| last.uuid == first.uuid && first.is_keyless())
                 .or(Some(first)),
             // A plain disk may have grown over the label of an earlier one.
             None => last.filter(|_| Store::identify(device).is_err()),
@@ -121,32 +129,46 @@ impl Label {
         }
     }
 
-    fn make_store(&self, device: &mut dyn BlockIo, xts: &Xts) -> Result<(), FormatError> {
+    fn make_store(
+        &self,
+        device: &mut dyn BlockIo,
+        xts: &Xts,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(), FormatError> {
         let journal_bytes = Some(self.journal).filter(|bytes| *bytes > 0);
-        Store::format(
+        Store::format_with_progress(
             &mut self.blocks(device, xts),
             &FormatOptions {
                 uuid: self.uuid,
                 journal_bytes,
                 force: true,
-                already_zero: true,
+                already_zero: self.check == NO_KEY,
             },
+            progress,
         )
     }
 
-    /// Makes an encrypted disk of one that was just erased.
-    pub(super) fn create(device: &mut dyn BlockIo, options: &FormatOptions) -> Result<(), FormatError> {
+    /// Makes an encrypted disk, whatever the device holds.
+    pub(super) fn create(
+        device: &mut dyn BlockIo,
+        options: &FormatOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(), FormatError> {
         let label = Label {
             uuid: options.uuid,
             bytes: device.size(),
             journal: options.journal_bytes.unwrap_or(0),
-            check: NO_KEY,
+            check: if options.already_zero {
+                NO_KEY
+            } else {
+                NO_KEY_UNERASED
+            },
         };
         for offset in [0, label.bytes - MARGIN] {
             device.write_zeroes(offset, MARGIN)?;
         }
         // A store under a key that nobody keeps shows now whether there is room for one.
-        label.make_store(device, &label.cipher(&Secret(crate::random::draw())).0)?;
+        label.make_store(device, &label.cipher(&Secret(crate::random::draw())).0, progress)?;
         Ok(label.write(device)?)
     }
 
@@ -159,16 +181,16 @@ impl Label {
                 device.size()
             ));
         }
-        let masters = masters(self.check == NO_KEY)?;
+        let masters = masters(self.is_keyless())?;
         for (master, is_newest) in masters.iter().zip((1..).map(|count| count == masters.len())) {
             let (xts, check) = self.cipher(master);
-            if self.check == NO_KEY {
+            if self.is_keyless() {
                 match Store::identify(&mut self.blocks(device, &xts)) {
                     Ok(_) => {}
                     Err(OpenError::Io(error)) => return Err(error.to_string()),
-                    Err(_) if is_newest => {
-                        self.make_store(device, &xts).map_err(|error| error.to_string())?
-                    }
+                    Err(_) if is_newest => self
+                        .make_store(device, &xts, &mut |_, _| {})
+                        .map_err(|error| error.to_string())?,
                     Err(_) => continue,
                 }
                 // An earlier process may have ended before it flushed the store.
@@ -212,6 +234,7 @@ mod tests {
                 force: false,
                 already_zero: true,
             },
+            &mut |_, _| {},
         )
         .unwrap();
         device
@@ -258,6 +281,25 @@ mod tests {
             Label::repair(&mut device);
             assert!(contents(&mut device) == whole);
         }
+    }
+
+    #[test]
+    fn an_unerased_disk_gets_a_lazy_store_and_none_from_older_programs() {
+        let mut device = MemoryDisk::new(BYTES).unwrap();
+        device.write(0, &vec![0xa5; BYTES as usize]).unwrap();
+        let options = FormatOptions {
+            uuid: DiskUuid(7),
+            journal_bytes: None,
+            force: true,
+            already_zero: false,
+        };
+        Label::create(&mut device, &options, &mut |_, _| {}).unwrap();
+        assert_eq!(contents(&mut device)[48..HASHED], [0xff; 32]);
+        unlock(&mut device, "key").unwrap();
+        let label = Label::find(&mut device).unwrap();
+        let (xts, check) = label.cipher(&Secret("key".into()));
+        let report = unibody_dataplane::store::check(&mut label.blocks(&mut device, &xts), &mut |_, _| {});
+        assert_eq!((label.check, report.findings_total), (check, 0));
     }
 
     /// Never change the hash: disks that users have depend on the label, the derivation of the key, the margin and the tweak.

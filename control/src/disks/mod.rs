@@ -1,6 +1,6 @@
 //! One disk of a node, apart from the agent that uses it.
 //!
-//! * `format`, `signatures`: format a disk, unless something else is on the device
+//! * `format`, `erase`, `signatures`: format a disk, unless something else is on the device
 //! * `open`, `error`: open or check a disk; `close`: close all disks in order
 //! * `label`: what makes a disk an encrypted one; `growth`: notices that its device has grown
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
@@ -11,6 +11,7 @@
 pub(crate) mod class;
 mod close;
 mod disk;
+mod erase;
 mod error;
 mod faults;
 mod format;
@@ -24,7 +25,8 @@ mod signatures;
 mod write_cache;
 
 pub(crate) use close::close;
-pub(crate) use disk::{NodeDisk, Phase, absolute_path, file_path, same_path, wait_until_released};
+pub use disk::same_path;
+pub(crate) use disk::{NodeDisk, Phase, absolute_path, file_path, wait_until_released};
 pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;

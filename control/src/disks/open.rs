@@ -208,6 +208,7 @@ pub(crate) fn open(
     let full = Store::reserve(blocks) == Err(StoreError::Io(IoError::NoSpace));
     let (mut store, report): (Store, OpenReport) =
         Store::open(blocks, &options).map_err(|source| unusable(Some(uuid), source))?;
+    store.erase_in_background();
     if info.kind == DiskKind::File {
         store.set_thin();
     }

@@ -336,6 +336,10 @@ impl Device for SpdkDisk {
         &self.info
     }
 
+    fn can_zero(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.info().can_zero)
+    }
+
     fn into_disk(self: Box<Self>) -> Box<dyn Disk> {
         self
     }

@@ -27,6 +27,8 @@ pub enum Refusal {
 pub trait Device: BlockIo + Debug + Send {
     /// Its properties.
     fn describe(&self) -> &DiskInfo;
+    /// Whether it has a command that zeroes a range.
+    fn can_zero(&self) -> bool;
     /// Converts it for use by a reactor.
     fn into_disk(self: Box<Self>) -> Box<dyn Disk>;
 }

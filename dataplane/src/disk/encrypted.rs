@@ -275,6 +275,14 @@ impl Disk for EncryptedDisk {
         Ok(())
     }
 
+    fn end_batch(&mut self, ring: &mut Ring) {
+        self.device.end_batch(ring);
+    }
+
+    fn device_ios(&self) -> Option<u64> {
+        self.device.device_ios()
+    }
+
     fn complete(&mut self, ring: &mut Ring, index: u32, result: i32, done: &mut Vec<Completion>) {
         self.device.complete(ring, index, result, &mut self.arrived);
         self.finish(ring, done);

@@ -55,15 +55,13 @@ impl Kinds {
     pub const WRITES: Kinds = Kinds {
         reads: false,
         writes: true,
-        zeroes: false,
-        flushes: false,
+        ..Kinds::READS
     };
     /// Flushes only.
     pub const FLUSHES: Kinds = Kinds {
         reads: false,
-        writes: false,
-        zeroes: false,
         flushes: true,
+        ..Kinds::READS
     };
 }
 
@@ -683,6 +681,10 @@ impl Disk for FaultyDisk {
 
     fn in_flight(&self) -> usize {
         self.in_flight
+    }
+
+    fn device_ios(&self) -> Option<u64> {
+        self.inner.device_ios()
     }
 
     fn tick(&mut self, ring: &mut Ring, _: &mut Vec<Completion>) {

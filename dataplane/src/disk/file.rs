@@ -73,6 +73,7 @@ pub struct DiskFile {
 
 const BLKGETSIZE64: libc::Ioctl = 0x8008_1272u32 as libc::Ioctl;
 const BLKSSZGET: libc::Ioctl = 0x1268;
+const BLKDISCARD: libc::Ioctl = 0x1277;
 /// With these flags io_uring reads and writes a file on tmpfs in the submitting thread. Otherwise it hands each copy to a kernel
 /// worker, which costs more than the copy. Only writes during a `fallocate` still go there.
 /// As with a disk in memory, the reactor then waits for pages that are swapped out.
@@ -378,6 +379,25 @@ impl FileBlocks {
     /// The disk, for the reactor.
     pub fn into_disk(self) -> DiskFile {
         self.disk
+    }
+
+    /// Tells a block device that a range is unused (TRIM). The range may read as anything afterwards. Returns false if the
+    /// device refuses.
+    pub fn discard(&mut self, offset: u64, len: u64) -> bool {
+        self.check(offset, len);
+        self.ahead = None;
+        let range = [offset, len];
+        // SAFETY: BLKDISCARD reads two u64.
+        let discard = || unsafe { libc::ioctl(self.disk.fd(), BLKDISCARD, range.as_ptr()) };
+        self.disk.info.kind == DiskKind::BlockDevice && discard() == 0
+    }
+
+    /// Zeroes a range of a block device by a command of the device. Returns false if it has none, or that fails.
+    pub(super) fn zero_by_command(&mut self, offset: u64, len: u64) -> bool {
+        self.check(offset, len);
+        self.ahead = None;
+        // With the second mode, the kernel would write the zeros itself.
+        self.fallocate(ZERO_MODES[0], offset, len)
     }
 
     fn check(&self, offset: u64, len: u64) {

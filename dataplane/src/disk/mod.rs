@@ -251,6 +251,14 @@ pub trait Disk: Send {
         done: &mut Vec<Completion>,
     ) -> Result<(), Busy>;
 
+    /// Starts the I/Os that wait to be joined with adjacent ones. Without this call, the next `poll` starts them.
+    fn end_batch(&mut self, _ring: &mut Ring) {}
+
+    /// The number of operations that the device has completed. `None` if each I/O is one operation.
+    fn device_ios(&self) -> Option<u64> {
+        None
+    }
+
     /// Handles a ring completion whose tag has index `index`.
     fn complete(&mut self, _ring: &mut Ring, _index: u32, _result: i32, _done: &mut Vec<Completion>) {}
 

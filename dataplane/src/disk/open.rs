@@ -10,7 +10,7 @@ use super::memory_disk::MemoryDisk;
 use super::null::NullDisk;
 use super::spec::Backend;
 use super::uring::UringDisk;
-use super::{BlockIo, Disk, DiskInfo};
+use super::{BlockIo, Disk, DiskInfo, DiskKind, IoError};
 
 /// An open disk that no reactor drives yet. Its lock is held until the [`Disk`] made from it is dropped.
 #[derive(Debug)]
@@ -75,6 +75,23 @@ impl OpenDisk {
             OpenDisk::Driven(device) => Some(&mut **device),
             OpenDisk::Memory(memory) => Some(memory),
             OpenDisk::Null(_) => None,
+        }
+    }
+
+    /// Zeroes a range, unless the disk is a device without a command for that. Returns whether it did.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn try_zero(&mut self, offset: u64, len: u64) -> Result<bool, IoError> {
+        match self {
+            OpenDisk::File(file) if file.disk().info().kind == DiskKind::BlockDevice => {
+                Ok(file.zero_by_command(offset, len))
+            }
+            OpenDisk::Driven(device) if !device.can_zero() => Ok(false),
+            _ => self
+                .blocks()
+                .map_or(Ok(()), |blocks| blocks.write_zeroes(offset, len))
+                .map(|()| true),
         }
     }
 

@@ -103,6 +103,7 @@ impl Store {
         }
         self.flush_first_writes(is_overdue);
         self.journal_standings(out);
+        self.tick_eraser(out);
         self.free_dropped(out);
         self.pump(out);
     }

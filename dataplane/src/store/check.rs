@@ -113,13 +113,14 @@ fn walk(
     let slots = loaded.layout.superblock.slots;
     let mut data = vec![0; EXTENT];
     let log: Vec<_> = loaded.header.log.iter().flat_map(|log| log.used_runs()).collect();
+    let slots_in_reach = loaded.pages_in_reach() * RECORDS_PER_PAGE as u64;
     loaded.scan(io, super::load::Pages::All, |io, first, page, _| {
         let mut free = Vec::with_capacity(RECORDS_PER_PAGE);
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
             let record = match Record::decode(&loaded.seed, slot, bytes) {
                 Ok(Record::Free) => {
                     // Skip free slots that may legitimately hold data. Those of announced windows are zeroed on open.
-                    // After records were lost, the others are zeroed before their window is announced.
+                    // After a lazy format or lost records, the others are zeroed before their window is announced.
                     let window = slot / WINDOW;
                     if window < loaded.header.zeroed
                         && !loaded.windows.contains(&window)
@@ -134,6 +135,8 @@ fn walk(
                     continue;
                 }
                 Ok(Record::Extent(record)) => record,
+                // No record was ever here, and no opening reads or repairs the page.
+                Err(_) if u64::from(slot) >= slots_in_reach => continue,
                 Err(_) => {
                     findings.push(Finding::Record { slot, stray: false });
                     continue;

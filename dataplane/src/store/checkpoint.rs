@@ -412,6 +412,7 @@ impl Store {
             tables: *cp.hasher.finalize().as_bytes(),
             windows: cp.windows,
             zeroed: cp.zeroed,
+            reach: Some(self.windows.reach()),
             log: self.log.as_ref().map(|log| log.place),
         };
         let page = cp.first_page + ROUND + TABLE_BLOCKS;

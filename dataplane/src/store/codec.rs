@@ -263,8 +263,10 @@ pub struct CheckpointHeader {
     /// Windows that slots were taken from, see `window.rs`.
     pub windows: [u32; WINDOWS],
     /// Number of leading windows whose free slots are all zero. The others may hold old data, because records were
-    /// lost.
+    /// lost or the format was lazy.
     pub zeroed: u32,
+    /// No window from this one on has had a record. Older programs leave it out.
+    pub reach: Option<u32>,
     /// The log. If there is one, it has the tables, and the area has none.
     pub log: Option<LogPlace>,
 }
@@ -289,6 +291,7 @@ impl CheckpointHeader {
             put(b, 144 + 4 * n, &window.to_le_bytes());
         }
         put(b, 160, &self.zeroed.to_le_bytes());
+        put(b, 184, &self.reach.map_or(0, |reach| reach + 1).to_le_bytes());
         if let Some(log) = &self.log {
             put(b, 164, &log.lap.to_le_bytes());
             put(b, 168, &log.tail.to_le_bytes());
@@ -322,6 +325,7 @@ impl CheckpointHeader {
             tables: get_hash(b, 112),
             windows: std::array::from_fn(|n| get_u32(b, 144 + 4 * n)),
             zeroed: get_u32(b, 160),
+            reach: get_u32(b, 184).checked_sub(1),
             log: (get_u32(b, 164) != 0).then(|| LogPlace {
                 lap: get_u32(b, 164),
                 tail: get_u64(b, 168),

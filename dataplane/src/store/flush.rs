@@ -234,6 +234,7 @@ impl Store {
         }
         self.release_carried(out);
         self.cleaning_flushed(out);
+        self.eraser_flushed(out);
         self.first_writes.flush_ended();
         self.clear_marks(out);
     }

@@ -1,7 +1,7 @@
 //! Formatting a disk.
 //!
 //! The structures that identify the old contents are overwritten first. The new superblock is written last, after a
-//! flush.
+//! flush. The slots are not zeroed here: unless they are zero already, the store does that while it is served.
 
 use super::codec::{ALL_ZEROED, CheckpointHeader, NO_WINDOW, Seed, SuperError, Superblock, WINDOWS};
 use super::layout::{DISK_MIN, Layout};
@@ -22,7 +22,7 @@ pub struct FormatOptions {
     pub journal_bytes: Option<u64>,
     /// Overwrite whatever is there.
     pub force: bool,
-    /// All of the disk is known to read as zeros.
+    /// All of the disk is known to read as zeros. Otherwise the format is lazy.
     pub already_zero: bool,
 }
 
@@ -60,11 +60,11 @@ impl From<IoError> for FormatError {
 }
 
 impl super::Store {
-    /// Formats a disk.
+    /// Checks that a disk may be formatted, and durably removes its superblocks. Returns the layout that it would get.
     ///
     /// # Errors
-    /// See [`FormatError`]. After [`FormatError::Io`] the disk holds nothing that can be opened.
-    pub fn format(io: &mut dyn BlockIo, options: &FormatOptions) -> Result<(), FormatError> {
+    /// See [`FormatError`]. Only after [`FormatError::Io`] may the disk have changed.
+    pub fn unformat(io: &mut dyn BlockIo, options: &FormatOptions) -> Result<Layout, FormatError> {
         let block = BLOCK as u64;
         let size = io.size() / block * block;
         if size < DISK_MIN {
@@ -78,14 +78,49 @@ impl super::Store {
         if !options.force {
             refuse_foreign(io, size)?;
         }
-        zero(io, 0, block)?;
-        zero(io, size - block, block)?;
+        io.write_zeroes(0, block)?;
+        io.write_zeroes(size - block, block)?;
         io.flush()?;
-        // Free records must be zero. Leftovers in the other areas would fail their seeded checksums, but zero them too,
-        // so that no old contents remain.
-        zero(io, block, layout.data - block)?;
-        if !options.already_zero {
-            zero(io, layout.data, layout.copy - layout.data)?;
+        Ok(layout)
+    }
+
+    /// Formats a disk.
+    ///
+    /// # Errors
+    /// See [`FormatError`]. After [`FormatError::Io`] the disk holds nothing that can be opened.
+    pub fn format(io: &mut dyn BlockIo, options: &FormatOptions) -> Result<(), FormatError> {
+        Self::format_with_progress(io, options, &mut |_, _| {})
+    }
+
+    /// [`Self::format`], with progress reports: `progress(done, all)`, in bytes.
+    ///
+    /// # Errors
+    /// See [`Self::format`].
+    pub fn format_with_progress(
+        io: &mut dyn BlockIo,
+        options: &FormatOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(), FormatError> {
+        let layout = Self::unformat(io, options)?;
+        // The store zeroes only free slots. So the last ones, which its log will take, are zeroed here with all other areas.
+        let log_bytes = 4 * u64::from(layout.log_lap()) * BLOCK as u64;
+        let log = layout
+            .block_at(layout.superblock.slots as u32, 0)
+            .saturating_sub(log_bytes);
+        let tail = if options.already_zero {
+            layout.copy
+        } else {
+            log.max(layout.data)
+        };
+        let ranges = [BLOCK as u64..layout.data, tail..layout.copy];
+        let (mut done, all) = (0, ranges.iter().map(|range| range.end - range.start).sum());
+        for range in ranges {
+            for offset in range.clone().step_by(ZERO_MAX as usize) {
+                let len = (range.end - offset).min(ZERO_MAX);
+                io.write_zeroes(offset, len)?;
+                done += len;
+                progress(done, all);
+            }
         }
         match layout.reserve(io) {
             Err(IoError::NoSpace) => return Err(FormatError::NoRoom(layout.records)),
@@ -103,7 +138,8 @@ impl super::Store {
             clean: true,
             tables: *seed.table_hasher().finalize().as_bytes(),
             windows: [NO_WINDOW; WINDOWS],
-            zeroed: ALL_ZEROED,
+            zeroed: if options.already_zero { ALL_ZEROED } else { 0 },
+            reach: Some(0),
             log: None,
         };
         let mut bytes = [0; BLOCK];
@@ -116,16 +152,6 @@ impl super::Store {
         io.flush()?;
         Ok(())
     }
-}
-
-fn zero(io: &mut dyn BlockIo, mut offset: u64, len: u64) -> Result<(), IoError> {
-    let end = offset + len;
-    while offset < end {
-        let step = (end - offset).min(ZERO_MAX);
-        io.write_zeroes(offset, step)?;
-        offset += step;
-    }
-    Ok(())
 }
 
 fn refuse_foreign(io: &mut dyn BlockIo, size: u64) -> Result<(), FormatError> {

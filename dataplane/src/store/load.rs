@@ -9,6 +9,7 @@ use super::codec::{
 use super::findings::{Finding, Findings};
 use super::layout::{CHUNKS_PER_BLOCK, Layout, VOLUMES_PER_BLOCK};
 use super::overlay::Overlay;
+use super::slots::WINDOW;
 use crate::disk::{BlockIo, IoError};
 use crate::ids::BLOCK;
 
@@ -314,8 +315,8 @@ pub(super) fn read_ahead(io: &mut dyn BlockIo, area: u64, next: u64, blocks: u64
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pages {
     All,
-    /// Pages with only free slots may be left out.
-    Used,
+    /// So many pages from the first. Those with only free slots may be left out.
+    Used(u64),
     /// Pages that the journal does not change may be left out.
     Changed,
 }
@@ -331,7 +332,34 @@ fn read_records(io: &mut dyn BlockIo, offset: u64, page: &mut [u8]) -> Result<()
     }
 }
 
+/// Record pages of a window.
+const WINDOW_PAGES: u64 = WINDOW as u64 / RECORDS_PER_PAGE as u64;
+
 impl Loaded {
+    /// The number of leading windows that have had records, as far as header and journal tell.
+    pub(super) fn reach(&self) -> u32 {
+        let windows = self.layout.record_pages.div_ceil(WINDOW_PAGES) as u32;
+        let announced = self
+            .windows
+            .range(..windows)
+            .next_back()
+            .map_or(0, |last| last + 1);
+        announced.max(self.header.reach.unwrap_or(0).min(windows))
+    }
+
+    /// The number of leading record pages that an opening reads unless it finds damage. They include a window beyond the
+    /// reach: windows are first used in order, so records there reveal a header that is outdated.
+    pub(super) fn pages_in_reach(&self) -> u64 {
+        let all = self.layout.record_pages;
+        let pages = (u64::from(self.reach()) + 1) * WINDOW_PAGES;
+        let pages = pages.next_multiple_of((STRIDE / BLOCK) as u64).min(all);
+        // A store without a log reads unused pages, and fails if one has rotted since it was formatted.
+        let is_known =
+            self.header.reach.is_some() && (self.header.log.is_some() || self.header.sequence == 1);
+        let is_intact = self.both_headers && !self.rot && !self.overlay.touches(pages as u32..all as u32);
+        if is_known && is_intact { pages } else { all }
+    }
+
     /// Calls `visit(io, first slot, page bytes, changed)` for record pages in order, with the journal applied.
     pub(super) fn scan(
         &self,
@@ -339,7 +367,10 @@ impl Loaded {
         wanted: Pages,
         mut visit: impl FnMut(&mut dyn BlockIo, u32, &[u8], bool) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
-        let pages = self.layout.record_pages;
+        let pages = match wanted {
+            Pages::Used(pages) => pages,
+            Pages::All | Pages::Changed => self.layout.record_pages,
+        };
         let mut page = 0;
         let mut stride = stride_for(pages);
         while page < pages {
@@ -351,7 +382,7 @@ impl Loaded {
             }
             let bytes = &mut stride[..count * BLOCK];
             let offset = self.layout.page_at(page as u32);
-            if wanted == Pages::Used && !is_changed && io.skip_zeros(offset, bytes.len()) {
+            if matches!(wanted, Pages::Used(_)) && !is_changed && io.skip_zeros(offset, bytes.len()) {
                 page += count as u64;
                 read_ahead(io, self.layout.page_at(0), page, pages);
                 continue;

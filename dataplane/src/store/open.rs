@@ -197,7 +197,9 @@ impl Store {
         let mut findings = Findings::default();
         let mut logged = Logged::Unwritten;
         let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, logged, &mut findings)?;
-        if loaded.header.log.is_some() && scanned.damaged() {
+        if (loaded.header.log.is_some() || loaded.pages_in_reach() < loaded.layout.record_pages)
+            && scanned.damaged()
+        {
             drop((loaded, scanned, memory));
             (logged, findings) = (Logged::All, Findings::default());
             (loaded, scanned, memory) = read_metadata(io, options, logged, &mut findings)?;
@@ -390,6 +392,7 @@ impl Store {
                     tables,
                     windows: [NO_WINDOW; WINDOWS],
                     zeroed,
+                    reach: Some(scanned.reach),
                     log: None,
                 }
             })?;
@@ -413,6 +416,7 @@ impl Store {
             damage,
             changed_pages,
             quarantined,
+            reach,
             ..
         } = scanned;
 
@@ -450,7 +454,7 @@ impl Store {
             first_writes: super::FirstWrites::new(),
             arena,
             tables: tables.counted(),
-            windows: Windows::new(slots, zeroed),
+            windows: Windows::new(slots, zeroed, reach),
             thin: None,
             ops: Ops::new(),
             backlog: VecDeque::with_capacity(BACKLOG_ROOM),
@@ -483,7 +487,7 @@ impl Store {
     }
 }
 
-/// Reads all metadata. From format 3 on, that fills the cache.
+/// Reads the metadata, but no records beyond the reach unless something is amiss. From format 3 on, that fills the cache.
 fn read_metadata(
     io: &mut dyn BlockIo,
     options: &OpenOptions,
@@ -499,11 +503,15 @@ fn read_metadata(
     let mut cache = Cache::new(frames, loaded.layout.record_pages);
     let fills = options.upgrade || loaded.layout.superblock.format >= FORMAT_LOG;
     let records: usize = loaded.chunks.iter().map(|chunk| chunk.extents as usize).sum();
+    let pages = match (logged, loaded.age(options.recorded, options.accepted)) {
+        (Logged::Unwritten, Age::Current) => loaded.pages_in_reach(),
+        _ => loaded.layout.record_pages,
+    };
     let scanned = match fills {
         true => arena.filling(frames.min(records / RECORDS_PER_PAGE), |arena| {
-            scan(io, &loaded, Some((&mut cache, arena)), findings)
+            scan(io, &loaded, pages, Some((&mut cache, arena)), findings)
         }),
-        false => scan(io, &loaded, None, findings),
+        false => scan(io, &loaded, pages, None, findings),
     }?;
     Ok((loaded, scanned, (cache, arena)))
 }

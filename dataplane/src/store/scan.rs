@@ -12,7 +12,7 @@ use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
 use super::epochs::Upper;
 use super::findings::{Finding, Findings};
 use super::load::{Loaded, Pages, STRIDE, read_blocks};
-use super::slots::Slots;
+use super::slots::{Slots, WINDOW};
 use super::tables::{ABSENT, Chunk, EMPTY, Tables};
 use crate::checksum::Crc;
 use crate::disk::{BlockIo, IoError};
@@ -42,13 +42,16 @@ pub(super) struct Scanned {
     pub(super) has_frames: bool,
     pub(super) quarantined: u64,
     pub(super) extents: u64,
+    /// No window from this one on has had a record.
+    pub(super) reach: u32,
 }
 
-/// Reads all records and finds out where every extent lies. Fills the cache, if it is given one: pages that are changed or
-/// have a record in the journal come first.
+/// Reads the first `pages` of records and finds out where every extent lies. Fills the cache, if it is given one: pages that are
+/// changed or have a record in the journal come first.
 pub(super) fn scan(
     io: &mut dyn BlockIo,
     loaded: &Loaded,
+    pages: u64,
     mut cache: Option<(&mut Cache, &mut Arena)>,
     findings: &mut Findings,
 ) -> Result<Scanned, OpenError> {
@@ -60,6 +63,7 @@ pub(super) fn scan(
         has_frames: cache.is_some(),
         quarantined: 0,
         extents: 0,
+        reach: loaded.reach(),
     };
     let s = &mut scanned;
     for slot in loaded.header.log.iter().flat_map(|log| log.used_runs()).flatten() {
@@ -75,7 +79,10 @@ pub(super) fn scan(
     // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
     let mut damaged_of_log = 0;
-    loaded.scan(io, Pages::Used, |io, first, page, changed| {
+    loaded.scan(io, Pages::Used(pages), |io, first, page, changed| {
+        if first / WINDOW >= s.reach && (changed || *page != [0; BLOCK]) {
+            s.reach = first / WINDOW + 1;
+        }
         if changed {
             s.changed_pages.push((first, Crc::U.of(page)));
         }

@@ -29,6 +29,13 @@ pub(super) struct Counters {
     pub(super) quarantined: u64,
 }
 
+impl Counters {
+    /// Grows with each request that uses the device.
+    pub(super) fn requests(&self) -> u64 {
+        self.reads + self.writes + self.zeroes + self.flushes + self.installs + self.digests
+    }
+}
+
 /// The state of a store. Counters count since the disk was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
@@ -36,6 +43,8 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Bytes of slots that are free.
     pub free_bytes: u64,
+    /// Bytes of free slots that may still hold old data.
+    pub unerased_bytes: u64,
     /// Replicas held, dropped ones that are being freed included.
     pub chunks: u64,
     /// Regions marked dirty.
@@ -134,6 +143,7 @@ impl StoreStats {
             ("chunks", self.chunks),
             ("suspect_chunks", self.suspect_chunks),
             ("quarantined_slots", self.quarantined_slots),
+            ("unerased_bytes", self.unerased_bytes),
         ]
     }
 }
@@ -161,6 +171,7 @@ impl Store {
             suspect_chunks: totals.suspect,
             capacity_bytes: self.slots() * EXTENT as u64,
             free_bytes: self.windows.free() * EXTENT as u64,
+            unerased_bytes: self.windows.unerased() * EXTENT as u64,
             quarantined_slots: c.quarantined,
             failed: self.failed,
             position: self.position(),

@@ -8,6 +8,7 @@ mod disk;
 mod epochs;
 mod fixture;
 mod golden;
+mod lazy;
 mod limits;
 mod log;
 mod loss_mark;

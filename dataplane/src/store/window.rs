@@ -9,17 +9,18 @@
 //! A window is replaced when none of its slots is free and each that was taken has its record. So the window of a slot
 //! is always announced when the slot's first record is journaled, however long that record had to wait.
 //!
-//! If records are missing on open, any free slot may hold data. Zeroing them all would take hours on a large disk, so
-//! each window is zeroed just before it is first announced. Checkpoints record the progress.
+//! After a lazy format, or if records are missing on open, any free slot may hold data. Zeroing them all would take hours
+//! on a large disk, so `window/erase.rs` does that while the disk is served.
 
+mod erase;
+
+use self::erase::Eraser;
 use super::codec::{NO_WINDOW, WINDOWS};
 use super::entries::{ENTRY_MAX, Entry};
 use super::ops::OPS_MAX;
 use super::slots::{Slots, WINDOW};
 use super::tables::ABSENT;
-use super::{Effect, Failure, Kind, Store, token};
-use crate::disk::Io;
-use crate::ids::EXTENT;
+use super::{Effect, Store};
 
 /// Another window is announced when the announced ones have fewer free slots than this in total.
 const LOW: u32 = WINDOW / 4;
@@ -39,10 +40,9 @@ pub(super) struct Windows {
     hand: u32,
     /// Slots that were taken and have no record yet: at most one for each operation.
     taken: Vec<u32>,
-    /// Number of leading windows whose free slots are zero. Only these may be announced.
-    zeroed: u32,
-    /// I/Os in flight that zero the next window.
-    zeroing: u32,
+    /// No window from this one on has had a record.
+    reach: u32,
+    eraser: Eraser,
 }
 
 /// The outcome of [`Store::take_slot`].
@@ -58,18 +58,18 @@ pub(super) enum Taken {
 
 impl Windows {
     /// No window is announced. The free slots of the first `zeroed` windows are zero.
-    pub(super) fn new(slots: Slots, zeroed: u32) -> Self {
+    pub(super) fn new(slots: Slots, zeroed: u32, reach: u32) -> Self {
         Windows {
             #[cfg(test)]
             has_reserve: true,
+            eraser: Eraser::new(&slots, zeroed),
             slots,
             announced: [NO_WINDOW; WINDOWS],
             need: [0; WINDOWS],
             present: 0,
             hand: 0,
             taken: Vec::with_capacity(OPS_MAX),
-            zeroed,
-            zeroing: 0,
+            reach,
         }
     }
 
@@ -80,7 +80,17 @@ impl Windows {
 
     /// The announced windows and the number of zeroed windows, for the checkpoint header.
     pub(super) fn state(&self) -> ([u32; WINDOWS], u32) {
-        (self.announced, self.zeroed)
+        (self.announced, self.eraser.zeroed)
+    }
+
+    /// No window from this one on has had a record.
+    pub(super) fn reach(&self) -> u32 {
+        self.reach
+    }
+
+    /// Free slots that may hold old data.
+    pub(super) fn unerased(&self) -> u64 {
+        self.eraser.left
     }
 
     /// Withdraws all announcements when the disk is closed. All free slots are durably zero at that point.
@@ -90,7 +100,7 @@ impl Windows {
 
     /// A window is being zeroed.
     pub(super) fn is_zeroing(&self) -> bool {
-        self.zeroing > 0
+        self.eraser.ios > 0
     }
 
     /// The slot was taken and has no record yet.
@@ -113,6 +123,7 @@ impl Windows {
     /// Releases a slot whose free is durable.
     pub(super) fn free_slot(&mut self, slot: u32) {
         self.slots.give(slot);
+        self.eraser.left += u64::from(slot / WINDOW >= self.eraser.zeroed);
     }
 
     /// Takes a slot from a window whose announcement is covered by `durable`. The flag is true if another window should
@@ -164,7 +175,7 @@ impl Windows {
 
     /// The next window that is zeroed, has free slots and is not announced.
     fn next(&mut self) -> Option<u32> {
-        let count = self.slots.windows().min(self.zeroed);
+        let count = self.slots.windows().min(self.eraser.zeroed);
         for _ in 0..count {
             let window = self.hand % count;
             self.hand = window + 1;
@@ -222,40 +233,8 @@ impl Store {
         let need = self.journal.append(&mut self.arena, &entry);
         self.windows.announced[index] = window;
         self.windows.need[index] = need;
+        self.windows.reach = self.windows.reach.max(window + 1);
         Some(need)
-    }
-
-    /// Zeroes the free slots of the next window that may hold old data. The zeros become durable with the window's
-    /// announcement.
-    fn zero_next(&mut self, out: &mut Vec<Effect>) {
-        let windows = &mut self.windows;
-        while windows.zeroing == 0 && windows.zeroed < windows.slots.windows() {
-            for (first, count) in windows.slots.free_runs(windows.zeroed) {
-                windows.zeroing += 1;
-                out.push(Effect::Io {
-                    token: token(Kind::Window, 0, 0, 0, 0),
-                    io: Io::WriteZeroes {
-                        offset: self.layout.block_at(first, 0),
-                        len: count * EXTENT as u32,
-                    },
-                });
-            }
-            if windows.zeroing == 0 {
-                windows.zeroed += 1;
-            }
-        }
-    }
-
-    /// An I/O that zeroes a window has ended.
-    pub(super) fn window_completed(&mut self, ok: bool, out: &mut Vec<Effect>) {
-        self.windows.zeroing -= 1;
-        if !ok {
-            self.fail(Failure::Data, out);
-        } else if self.windows.zeroing == 0 && self.failed.is_none() {
-            self.window_zeroed(self.windows.zeroed);
-            self.windows.zeroed += 1;
-            self.ops.journal_moved();
-        }
     }
 }
 
@@ -263,7 +242,6 @@ impl Store {
 impl Windows {
     /// Marks the free slots selected by `used` as used, and treats only the first `zeroed` windows as zeroed.
     pub(super) fn use_up(&mut self, zeroed: u32, used: impl Fn(u32) -> bool) {
-        self.zeroed = zeroed;
         assert!(self.slots.windows() > 12);
         for window in 0..self.slots.windows() {
             let free: Vec<_> = self.slots.free_runs(window).collect();
@@ -273,5 +251,6 @@ impl Windows {
                 }
             }
         }
+        self.eraser = Eraser::new(&self.slots, zeroed);
     }
 }

@@ -17,32 +17,14 @@ use unibody_jobs::task::Files;
 
 use crate::commands::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
-use crate::flags::text_path;
 use crate::output;
 use crate::output::progress::Bar;
 use crate::output::{Out, disk_findings, parse_size};
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Format a file or block device as a disk. Refused if it has any data, unless --force is given.
-    Format {
-        /// The file or block device. Use the link in /dev/disk/by-id for a device: /dev/sdb may be another one after a
-        /// reboot.
-        #[arg(value_parser = text_path())]
-        path: PathBuf,
-        /// Create a file of this size, or grow an existing file to it.
-        #[arg(long, value_parser = parse_size)]
-        size: Option<u64>,
-        /// Size of the journal [default: 1/64 of the disk, from 1 MiB to 64 MiB].
-        #[arg(long, value_parser = parse_size)]
-        journal: Option<u64>,
-        /// Format it even if it has data. The data is lost.
-        #[arg(long)]
-        force: bool,
-        /// Encrypt it. The first node that opens it keeps its key in the control state: without that, its data is lost.
-        #[arg(long)]
-        encrypt: bool,
-    },
+    /// Format files or block devices as disks, side by side. One that has any data is refused, unless --force is given.
+    Format(super::format::FormatArgs),
     /// Check all data on a disk that no node is using. Exit status: 0 clean, 1 damaged, 2 unusable.
     Check {
         /// The file or block device.
@@ -195,32 +177,7 @@ fn parse_fault(text: &str) -> Result<Fault, String> {
 
 pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
     match command {
-        DiskCommand::Format {
-            path,
-            size,
-            journal,
-            force,
-            encrypt,
-        } => {
-            let mut bar = Bar::new(&format!("formatting {}", path.display()), out);
-            let mut progress = |done, total| bar.show(done, total);
-            let formatted = unibody_control::disks::format_with_progress(
-                &path,
-                size,
-                journal,
-                force,
-                encrypt,
-                &mut progress,
-            );
-            bar.end();
-            let uuid = formatted.with_context(|| format!("{} was not formatted", path.display()))?;
-            let mut told = json!({ "path": path, "disk": uuid.to_string() });
-            if let Some(warning) = unibody_control::disks::space_warning(&path) {
-                eprintln!("unibody: {warning}");
-                told["warning"] = warning.into();
-            }
-            out.done(&format!("{}: formatted, disk {uuid}", path.display()), &told)?;
-        }
+        DiskCommand::Format(args) => super::format::run(&args, out)?,
         DiskCommand::Check { path } => return check(&path, out),
         DiskCommand::List { node } => output::disks(&node, out)?,
         DiskCommand::Devices { on, node } => devices(&node, on, out)?,

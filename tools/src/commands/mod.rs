@@ -9,6 +9,7 @@ pub(crate) mod disk;
 mod drain;
 pub(crate) mod drill;
 pub(crate) mod events;
+mod format;
 pub(crate) mod history;
 pub(crate) mod image;
 mod layout;

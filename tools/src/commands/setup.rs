@@ -14,6 +14,7 @@ use unibody_control::trust::JoinToken;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::{Refused, is_name};
 
+use super::format::side_by_side;
 use super::node;
 use super::node::PORT;
 use crate::daemon::node::join_token;
@@ -236,17 +237,24 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     ]);
     create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
     create.extend(args.witness.then_some("--witness"));
-    let mut steps: Vec<_> = disks
-        .iter()
-        .filter_map(|disk| Some([&["unibody", "disk", "format", &disk.path], disk.format?].concat()))
-        .collect();
-    steps.push(create);
+    let formats = Vec::from_iter([&["--encrypt"][..], &[]].into_iter().filter_map(|flags| {
+        let chosen = disks.iter().filter(|disk| disk.format == Some(flags));
+        let paths = Vec::from_iter(chosen.map(|disk| disk.path.as_str()));
+        (!paths.is_empty()).then(|| [&["unibody", "disk", "format"], &paths[..], flags].concat())
+    }));
+    let mut steps = vec![create];
     steps.extend(start.then(|| vec!["systemctl", "enable", "--now", "unibody"]));
     eprintln!("");
-    steps.iter().for_each(|step| eprintln!("    {}", step.join(" ")));
+    formats
+        .iter()
+        .chain(&steps)
+        .for_each(|step| eprintln!("    {}", step.join(" ")));
     ensure!(confirm("Run these commands?", "no")?, "nothing was changed");
     // The token goes by the standard input, because every user of the machine can see a command line.
     let token = token.map(|token| token.to_string()).unwrap_or_default();
+    for formatted in side_by_side(formats.len(), |n| execute(&formats[n], ""))? {
+        formatted?;
+    }
     steps.iter().try_for_each(|step| execute(step, &token))?;
 
     let join = join_token(dir)?.to_string();

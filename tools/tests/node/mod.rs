@@ -7,6 +7,7 @@ mod common;
 mod devices;
 mod disks;
 mod edges;
+mod format;
 mod full;
 mod health;
 mod images;

@@ -68,6 +68,23 @@ fn the_wizard_repeats_questions_and_formats_only_what_it_may_erase() {
 }
 
 #[test]
+fn the_wizard_formats_its_disks_together() {
+    let place = Place::new();
+    let [a, b, c] = ["a", "b", "c"].map(|name| empty_disk(&place, name));
+    let answers = format!(
+        "\nn1\n{}\n{a}\nerase\n{b}\nencrypt\n{c}\nerase\n\nyes\n",
+        free_address()
+    );
+    let (result, asked) = setup(&place, &answers);
+    assert!(
+        result["node"] == "n1" && asked.contains(&format!("disk format {a} {c}\n")),
+        "{asked}"
+    );
+    assert!(is_formatted(&a) && is_formatted(&c));
+    assert!(fails(&["disk", "check", &b]).contains("only a node has its key"));
+}
+
+#[test]
 fn the_wizard_changes_nothing_without_consent_and_never_erases_a_file_system() {
     let place = Place::new();
     let disk = empty_disk(&place, "a");

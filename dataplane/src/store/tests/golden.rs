@@ -100,6 +100,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         tables: [8; 32],
         windows: [9, 10, 11, NO_WINDOW],
         zeroed: 12,
+        reach: None,
         log: None,
     };
     let mut block = [0; BLOCK];
@@ -107,6 +108,13 @@ fn the_bytes_of_each_structure_are_frozen() {
     assert_eq!(CheckpointHeader::decode(&seed, 1, &block), Some(header));
     assert_eq!(CheckpointHeader::decode(&seed, 0, &block), None);
     all.push(hash(&block));
+    let header = CheckpointHeader {
+        reach: Some(0x102),
+        ..header
+    };
+    header.encode(&seed, 1, &mut block);
+    assert_eq!(block[184..188], [3, 1, 0, 0]);
+    assert_eq!(CheckpointHeader::decode(&seed, 1, &block), Some(header));
     let ended = crate::store::loss_mark::LossMark { boot: 13, power: 14 };
     ended.encode(&seed, &mut block);
     assert_eq!(

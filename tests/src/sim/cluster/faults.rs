@@ -70,6 +70,9 @@ impl Cluster {
             }
             opened => opened.map_err(|e| format!("disk {drive} does not open: {e}"))?,
         };
+        if self.profile.base.has_junk() {
+            store.erase_in_background();
+        }
         store.set_write_through(self.profile.base.is_write_through());
         (entry.opened, entry.newer) = (store.position(), None);
         entry.position = entry.position.max(entry.opened);

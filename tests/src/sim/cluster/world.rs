@@ -141,6 +141,9 @@ impl Cluster {
         let uuid = DiskUuid(self.random.name());
         let base = self.profile.base;
         let mut disk = VirtualDisk::new(base.disk_bytes, base.volatile);
+        if base.has_junk() {
+            disk.litter();
+        }
         disk.format(uuid, base.journal_bytes);
         self.commit_now(Command::AddDisk {
             disk: uuid,

@@ -186,13 +186,20 @@ impl VirtualDisk {
         }
     }
 
-    /// Formats the disk.
+    /// Fills the disk with former contents.
+    pub(crate) fn litter(&mut self) {
+        let junk = content(&[0xa5; BLOCK]);
+        (0..self.now.len()).for_each(|block| self.now[block] = junk.clone());
+        self.durable.clone_from(&self.now);
+    }
+
+    /// Formats the disk, lazily unless it is blank.
     pub fn format(&mut self, uuid: DiskUuid, journal_bytes: u64) {
         let options = FormatOptions {
             uuid,
             journal_bytes: Some(journal_bytes),
-            force: false,
-            already_zero: true,
+            force: true,
+            already_zero: self.now.are_zero(0..self.now.len()),
         };
         Store::format(self, &options).expect("a blank disk should be formatted");
         let layout = Layout::plan(uuid.0, self.size(), Some(journal_bytes));

@@ -307,6 +307,11 @@ impl Profile {
         self.seed >= UPGRADED
     }
 
+    /// Whether the disks are formatted lazily over junk. Large ones are not: their junk would take too much memory.
+    pub(crate) fn has_junk(&self) -> bool {
+        self.seed / UPGRADED == 3 && self.disk_bytes <= 512 << 20
+    }
+
     /// Whether owners stamp the disks.
     pub(crate) fn is_stamped(&self) -> bool {
         self.seed >= STAMPED

@@ -129,6 +129,9 @@ impl World {
         entry.disk.set_fuse(None);
         match opened {
             Ok((mut store, report)) => {
+                if self.profile.has_junk() {
+                    store.erase_in_background();
+                }
                 store.set_write_through(self.profile.is_write_through());
                 let remembered = store.power() != entry.power;
                 entry.position = entry.position.max(store.position());

@@ -117,6 +117,9 @@ impl World {
     pub(super) fn fresh_node(profile: &Profile, random: &mut Random, control: &mut State) -> Node {
         let uuid = DiskUuid(random.name());
         let mut disk = VirtualDisk::new(profile.disk_bytes, profile.volatile);
+        if profile.has_junk() {
+            disk.litter();
+        }
         disk.format(uuid, profile.journal_bytes);
         let command = Command::AddDisk {
             disk: uuid,
