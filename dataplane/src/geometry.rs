@@ -12,6 +12,15 @@ pub const UNIT_MAX: u64 = CHUNK;
 /// Most chunks that a row of units is spread over.
 pub const WIDTH_MAX: u32 = 64;
 
+/// Extents that travel to a disk together, so that it can join their I/Os: those of a default stripe unit.
+pub(crate) const RUN_EXTENTS: u16 = 4;
+
+/// Whether `extent` follows the extent `before` of its chunk in an aligned run of [`RUN_EXTENTS`].
+#[inline]
+pub(crate) fn follows_in_run(before: u16, extent: u16) -> bool {
+    !extent.is_multiple_of(RUN_EXTENTS) && extent - 1 == before
+}
+
 /// Stripe geometry of a volume. Build it with [`Geometry::new`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {

@@ -430,7 +430,7 @@ fn the_number_of_concurrent_deallocations_is_limited() {
     let dir = on_disk();
     let mut rig = Rig::new(uring(dir.path(), false));
     for token in 0..64 {
-        let offset = token * EXTENT as u64;
+        let offset = 2 * token * EXTENT as u64;
         let len = EXTENT as u32;
         rig.submit(token, Io::WriteZeroes { offset, len });
     }

@@ -6,6 +6,7 @@ mod device_work;
 mod disk_faults;
 mod disk_io;
 mod frontend_e2e;
+mod joining;
 mod link_world;
 mod many_exports;
 mod plane_model;

@@ -54,7 +54,13 @@ impl Load {
         let mut lent = [const { None }; 20];
         for (i, lent) in lent.iter_mut().enumerate() {
             let len = if i % 4 == 0 { 65536 } else { 4096 };
-            let offset = self.dice.below(DISK / 65536) * 65536;
+            // The large ones are adjacent, so a file joins them.
+            let extent = if i % 4 == 0 {
+                i as u64 / 4
+            } else {
+                6 + self.dice.below(DISK / 65536 - 6)
+            };
+            let offset = extent * 65536;
             let buffer = self.pool.take(offset, len).unwrap();
             let data = self.pool.payload(&buffer);
             *lent = Some(buffer);
@@ -145,7 +151,8 @@ fn disks_allocate_nothing_and_share_system_calls() {
         let enters = stats.enters - before.1.enters;
         match name {
             "null" | "memory" | "faulty, off" => assert_eq!(enters, 0, "{name} needs no system call"),
-            "file" => assert!(stats.completions - before.1.completions >= ios && enters > 0),
+            // In each round five writes share a request.
+            "file" => assert!(stats.completions - before.1.completions >= ios - 20 * 4 && enters > 0),
             _ => {}
         }
     }

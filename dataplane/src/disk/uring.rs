@@ -3,7 +3,7 @@
 //! An I/O becomes a single kernel request if its memory allows: a registered buffer, one contiguous piece, or a vector.
 //! Misaligned or heavily scattered memory goes through a bounce buffer, one extent at a time, and so does `Verify`.
 //! Short transfers are continued. Ranges of an extent or more are zeroed by deallocating them, shorter ones by writing
-//! zeros.
+//! zeros. Large adjacent I/Os share a request (`uring/join.rs`).
 //!
 //! Invariants: at most [`QUEUE_MAX`] I/Os are in flight, of which at most [`DEPTH`] are in the kernel; the rest is
 //! queued. An I/O that waits for a bounce buffer or for deallocations delays only I/Os that need the same resource, not
@@ -13,20 +13,24 @@
 //! Deliberately absent: any order between I/Os, retries of failed I/O (the store decides), opening (see
 //! [`file`](super::file)).
 
+mod complete;
+mod join;
+
 use std::collections::VecDeque;
 use std::io;
 use std::mem::ManuallyDrop;
 
 use io_uring::{opcode, squeue, types};
 
-use super::file::{DiskFile, TAKE_ROOM, ZERO_MODES, io_error, is_unsupported};
+use super::file::{DiskFile, TAKE_ROOM, ZERO_MODES};
 use super::iopoll::Polled;
-use super::{Busy, Completion, Disk, DiskInfo, Io, IoError, QUEUE_MAX, Token};
+use super::{Busy, Completion, Disk, DiskInfo, Io, QUEUE_MAX, Token};
 use crate::checksum;
 use crate::ids::{BLOCK, EXTENT};
 use crate::memory::{Arena, Payload};
 use crate::reactor::{Kind, Ring, Tag};
 use crate::replica::Crcs;
+use join::Run;
 
 /// I/Os of one disk that are in the kernel at a time.
 pub const DEPTH: usize = 256;
@@ -36,8 +40,6 @@ pub const BOUNCES: usize = 16;
 pub const ALLOCATES_MAX: usize = 4;
 /// Maximum number of iovecs in one kernel request.
 const PIECES_MAX: usize = 18;
-/// Maximum number of retries after `EAGAIN` or `EINTR`.
-const AGAIN_MAX: u8 = 100;
 
 const NO_IOVEC: libc::iovec = libc::iovec {
     iov_base: std::ptr::null_mut(),
@@ -80,6 +82,8 @@ struct Op {
     /// Writing zeros failed for lack of space, so deallocate even a range shorter than an extent.
     full: bool,
     again: u8,
+    /// The next operation of the same run.
+    next: Option<u16>,
     crcs: Crcs,
     pieces: [libc::iovec; PIECES_MAX],
 }
@@ -92,6 +96,10 @@ pub struct UringDisk {
     registered: Option<u32>,
     ops: Box<[Op]>,
     free: Vec<u16>,
+    /// Operations that wait for neighbours until the batch ends.
+    run: Option<Run>,
+    /// Kernel requests that have ended.
+    device_ios: u64,
     /// Started operations that wait for a resource.
     stalled: VecDeque<u16>,
     /// The ring is full, so no I/O starts until the next turn.
@@ -102,7 +110,7 @@ pub struct UringDisk {
     unbounced: VecDeque<(Token, Io)>,
     /// Deallocations that wait for others to end.
     unallocated: VecDeque<(Token, Io)>,
-    /// Deallocations in the kernel.
+    /// Deallocations in the kernel, and that of `run`.
     allocates: usize,
     /// `BOUNCES` buffers, then one extent of zeros that is never written. Freed only after `detach`, because it may be
     /// registered with the kernel.
@@ -133,6 +141,7 @@ impl UringDisk {
             step: Step::Flush,
             full: false,
             again: 0,
+            next: None,
             crcs: Crcs::default(),
             pieces: [NO_IOVEC; PIECES_MAX],
         };
@@ -145,6 +154,8 @@ impl UringDisk {
             registered: None,
             ops: (0..DEPTH).map(|_| idle()).collect(),
             free: (0..DEPTH as u16).rev().collect(),
+            run: None,
+            device_ios: 0,
             stalled: VecDeque::with_capacity(DEPTH),
             full: false,
             waiting: VecDeque::with_capacity(QUEUE_MAX),
@@ -423,10 +434,10 @@ impl UringDisk {
         {
             return Some(next);
         }
-        if self.allocates < ALLOCATES_MAX
-            && let Some(next) = self.unallocated.pop_front()
+        if let Some((_, io)) = self.unallocated.front()
+            && (self.allocates < ALLOCATES_MAX || self.continues_run(io))
         {
-            return Some(next);
+            return self.unallocated.pop_front();
         }
         self.waiting.pop_front()
     }
@@ -435,6 +446,9 @@ impl UringDisk {
         let op = &mut self.ops[usize::from(index)];
         (op.token, op.io, op.done, op.again, op.crcs) = (token, io, 0, 0, Crcs::default());
         op.full = false;
+        if self.join(ring, index) {
+            return;
+        }
         let queue = match self.start(index, ring) {
             Ok(()) => return,
             Err(Lack::Room) => {
@@ -453,136 +467,6 @@ impl UringDisk {
             self.full |= lack == Lack::Room;
             self.stalled.push_back(index);
         }
-    }
-
-    /// A step of operation `index` ended with `result`.
-    fn step_ended(&mut self, ring: &mut Ring, index: u16, result: i32, done: &mut Vec<Completion>) {
-        let step = self.ops[usize::from(index)].step;
-        let outcome = self.advance(index, step, result);
-        match step {
-            Step::Bounced(bounce) => self.bounces.push(bounce),
-            Step::Allocate(_) | Step::Room => self.allocates -= 1,
-            _ => {}
-        }
-        match outcome {
-            Some(result) => {
-                let op = &self.ops[usize::from(index)];
-                done.push(Completion {
-                    token: op.token,
-                    result,
-                    crcs: op.crcs,
-                });
-                self.free.push(index);
-            }
-            None => self.go_on(ring, index),
-        }
-    }
-
-    /// Processes the result of a step. Returns `None` if the operation needs another step.
-    fn advance(&mut self, index: u16, step: Step, result: i32) -> Option<Result<(), IoError>> {
-        let op = &mut self.ops[usize::from(index)];
-        if result < 0 {
-            let errno = -result;
-            if let Step::Allocate(mode) = step
-                && is_unsupported(errno)
-            {
-                self.zero_mode = self.zero_mode.max(mode + 1);
-                return None;
-            }
-            if step == Step::Room && is_unsupported(errno) {
-                return Some(Ok(()));
-            }
-            if step == Step::Zeros
-                && io_error(errno) == IoError::NoSpace
-                && self.zero_mode < ZERO_MODES.len()
-                && !std::mem::replace(&mut op.full, true)
-            {
-                return None;
-            }
-            if errno == libc::EOPNOTSUPP
-                && let Some(polled) = &mut self.iopoll
-                && op.again < AGAIN_MAX
-            {
-                polled.refused = true;
-                self.info.iopoll = false;
-                op.again = AGAIN_MAX;
-                return None;
-            }
-            if matches!(errno, libc::EAGAIN | libc::EINTR) && op.again < AGAIN_MAX {
-                op.again += 1;
-                return None;
-            }
-            return Some(Err(io_error(errno)));
-        }
-        let len = match op.io {
-            Io::Flush => return Some(Ok(())),
-            Io::Read { len, .. }
-            | Io::Verify { len, .. }
-            | Io::Write { len, .. }
-            | Io::WriteZeroes { len, .. }
-            | Io::Allocate { len, .. } => len,
-        };
-        if matches!(step, Step::Allocate(_) | Step::Room) {
-            return Some(Ok(()));
-        }
-        // Count only whole blocks. A partly transferred block is repeated.
-        let moved = result as u32 & !(BLOCK as u32 - 1);
-        if moved == 0 || moved > len - op.done {
-            return Some(Err(IoError::Media));
-        }
-        let (from, data) = (op.done as usize, moved as usize);
-        let skipped = from / BLOCK;
-        let blocks = skipped..(from + data) / BLOCK;
-        let io = op.io;
-        op.done += moved;
-        let ended = (op.done == len).then_some(Ok(()));
-        match (io, step) {
-            (Io::Read { data: to, crcs, .. }, Step::Bounced(bounce)) => {
-                let (buffer, to) = (self.bounce(bounce), to.advance(from));
-                // SAFETY: the caller keeps the payload; the device is done with the buffer, which is ours.
-                unsafe {
-                    if let Some(crc_u) = crcs {
-                        checksum::copy_out(
-                            buffer,
-                            to,
-                            &mut self.ops[usize::from(index)].crcs[blocks],
-                            crc_u >> skipped,
-                        );
-                    } else {
-                        checksum::scatter(buffer, to, data);
-                    }
-                }
-            }
-            (
-                Io::Read {
-                    data: to,
-                    crcs: Some(crc_u),
-                    ..
-                },
-                Step::Direct { private },
-            ) => {
-                let (to, crcs) = (to.advance(from), &mut op.crcs[blocks]);
-                // SAFETY: the caller keeps the payload. Registered memory is private (`Ring::register_memory`), and
-                // the device is done with it.
-                unsafe {
-                    match to.contiguous(data).filter(|_| private) {
-                        Some(ptr) => {
-                            let bytes = std::slice::from_raw_parts(ptr.as_ptr(), data);
-                            checksum::sums_of(bytes, crcs, crc_u >> skipped);
-                        }
-                        None => checksum::sums(to, crcs, crc_u >> skipped),
-                    }
-                }
-            }
-            (Io::Verify { crc_u, .. }, Step::Bounced(bounce)) => {
-                // SAFETY: the device is done with the buffer, which is ours and at least as long as what was moved.
-                let bytes = unsafe { std::slice::from_raw_parts(self.bounce(bounce), data) };
-                let crcs = &mut self.ops[usize::from(index)].crcs[blocks];
-                checksum::sums_of(bytes, crcs, crc_u >> skipped);
-            }
-            _ => {}
-        }
-        ended
     }
 }
 
@@ -643,13 +527,20 @@ impl Disk for UringDisk {
         Ok(())
     }
 
+    fn end_batch(&mut self, ring: &mut Ring) {
+        if let Some(run) = self.run.take() {
+            self.start_run(ring, run);
+        }
+    }
+
     fn complete(&mut self, ring: &mut Ring, index: u32, result: i32, done: &mut Vec<Completion>) {
-        self.step_ended(ring, index as u16, result, done);
+        self.request_ended(ring, index as u16, result, done);
         self.pump(ring);
     }
 
     fn poll(&mut self, ring: &mut Ring, done: &mut Vec<Completion>) -> bool {
         let before = done.len();
+        self.end_batch(ring);
         if let Some(mut polled) = self.iopoll.take() {
             let mut events = std::mem::take(&mut polled.events);
             // If the ring is unusable, its I/Os never complete, and the mirror times the disk out.
@@ -659,13 +550,14 @@ impl Disk for UringDisk {
             }
             self.iopoll = Some(polled);
             for event in events.drain(..) {
-                self.step_ended(ring, event.tag.index as u16, event.result, done);
+                self.request_ended(ring, event.tag.index as u16, event.result, done);
             }
             if let Some(polled) = &mut self.iopoll {
                 polled.events = events;
             }
         }
         self.pump(ring);
+        self.end_batch(ring);
         done.len() > before
     }
 
@@ -673,8 +565,12 @@ impl Disk for UringDisk {
         DEPTH - self.free.len() + self.waiting.len() + self.unbounced.len() + self.unallocated.len()
     }
 
+    fn device_ios(&self) -> Option<u64> {
+        Some(self.device_ios)
+    }
+
     fn must_poll(&self) -> bool {
-        self.full || self.iopoll.as_ref().is_some_and(|polled| polled.in_kernel > 0)
+        self.full || self.run.is_some() || self.iopoll.as_ref().is_some_and(|polled| polled.in_kernel > 0)
     }
 }
 

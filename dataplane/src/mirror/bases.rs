@@ -109,6 +109,7 @@ impl Mirror {
             // The owner of the base has not marked the blocks of a `lost` replica yet.
             let cost = (
                 disk.avoided_until > self.now,
+                self.disk_of_run(p) != Some(d),
                 disk.out + if disk.near { 0 } else { FAR },
             );
             (disk.sealed && !there.lost).then_some((cost, slot, d))
@@ -135,6 +136,7 @@ impl Mirror {
             count,
         };
         self.pieces[p].out += 1;
+        self.last_read = (self.pieces[p].op, extent, disk);
         let request = Request::Read {
             span,
             raw: false,

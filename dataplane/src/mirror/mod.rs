@@ -166,6 +166,8 @@ pub struct Mirror {
     /// The lease is known to be valid, so reads need no confirmation.
     leased: bool,
     confirms: u32,
+    /// The operation, extent and disk of the last read that was sent.
+    last_read: (u32, u16, u16),
     flushes: Flushes,
     edges: EdgeMemory,
     // Resync.
@@ -244,6 +246,7 @@ impl Mirror {
             timeouts: Timeouts::default(),
             leased: true,
             confirms: 0,
+            last_read: (u32::MAX, 0, 0),
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
             tasks: Vec::new(),

@@ -1,10 +1,12 @@
 //! Reads go to one replica, then to others for blocks that are bad there. If the lease may have expired, all required
 //! replicas must confirm the generation afterwards.
 
+use crate::geometry::follows_in_run;
 use crate::ids::{BLOCK, BlockMask, block_mask};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Span};
 
+use super::chunk::slots;
 use super::piece::{PieceKind, Stage};
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, OpError};
@@ -27,13 +29,17 @@ impl Mirror {
         if planted::on(Bug::ReadFromStale) {
             candidates |= self.chunks[c as usize].reachable & !tried;
         }
-        let Some(slot) = self.least_loaded(c, candidates) else {
+        let disk_of = |slot: u8| self.chunks[c as usize].slots[usize::from(slot)].disk;
+        let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
+        let same = self.disk_of_run(p).and_then(slot_on);
+        let Some(slot) = same.or_else(|| self.least_loaded(c, candidates)) else {
             if self.chunks[c as usize].all_asked(tried) && !self.compare_first(p) {
                 self.finish(p, Some(OpError::Io), out);
             }
             // Otherwise the piece waits for a replica, for its region, or for its timeout.
             return;
         };
+        self.last_read = (self.pieces[p].op, self.pieces[p].extent, disk_of(slot));
         // Only missing blocks are read, since a store reads straight into this memory, even bytes that turn
         // out bad.
         let run = self.missing_run(p);
@@ -58,6 +64,15 @@ impl Mirror {
             data,
         };
         self.send_slot(c, slot, Purpose::Piece { piece: p, slot }, request, out);
+    }
+
+    /// The disk that was just asked for the extent before this piece. It can read both in one device operation.
+    #[inline]
+    pub(super) fn disk_of_run(&self, p: u32) -> Option<u16> {
+        let (piece, (op, extent, disk)) = (&self.pieces[p], self.last_read);
+        let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
+        // Nodes from before stamps join no reads.
+        (follows && self.stamp().is_set()).then_some(disk)
     }
 
     /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may

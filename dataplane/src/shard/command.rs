@@ -111,7 +111,7 @@ impl Shard {
         ShardStatus {
             reactor,
             disks: stores()
-                .map(|(disk, served)| (disk, served.store.stats(), served.work))
+                .map(|(disk, served)| (disk, served.store.stats(), served.device_work()))
                 .collect(),
             devices: stores()
                 .map(|(disk, served)| (disk, served.disk.info().clone()))

@@ -28,6 +28,7 @@ pub(super) struct Served {
     /// I/Os that wait for room in the device's queue, which each completion makes. Bounded by the store's outstanding
     /// I/Os.
     pub(super) waiting: VecDeque<(Token, Io)>,
+    /// It counts I/Os as they were submitted, before any are joined.
     pub(super) work: DeviceWork,
     /// The number of completed I/Os at the last tick.
     pub(super) ios_seen: u64,
@@ -46,6 +47,14 @@ pub(super) struct Served {
 }
 
 impl Served {
+    /// The work of the device, in which joined I/Os count as one.
+    pub(super) fn device_work(&self) -> DeviceWork {
+        DeviceWork {
+            ios: self.disk.device_ios().unwrap_or(self.work.ios),
+            ..self.work
+        }
+    }
+
     /// Drops a batch of the replicas in `drops`.
     pub(super) fn drop_some(&mut self, out: &mut Vec<store::Effect>) {
         for _ in 0..DROPS {

@@ -70,6 +70,8 @@ struct Op {
     since: Option<u64>,
     /// Since when the request may have been in its queue, microseconds.
     begun_us: u64,
+    /// The same for the first window of a read or write. For a later one, when it began.
+    window_us: u64,
 }
 
 /// All operations of a reactor.
@@ -108,6 +110,7 @@ impl Ops {
             failed: false,
             since: None,
             begun_us: 0,
+            window_us: 0,
         };
         Ops {
             slots: (0..max).map(|_| idle()).collect(),
@@ -162,6 +165,7 @@ impl Shard {
         op.guest = request.data;
         op.range = 0;
         op.begun_us = self.clock.polled_us();
+        op.window_us = op.begun_us;
         (op.flushing, op.failed, op.since) = (false, false, None);
         (op.at, op.len) = (request.sector * crate::frontend::SECTOR, 0);
         op.left = match request.kind {
@@ -183,6 +187,12 @@ impl Shard {
             Kind::Flush if op.flushing => self.end(id),
             Kind::Flush => self.flush_window(id),
             Kind::In | Kind::Out if op.left > 0 => {
+                if op.len > 0
+                    && let Some(volume) = self.volumes.get_mut(op.volume)
+                {
+                    let begun_us = std::mem::replace(&mut op.window_us, self.clock.now_us());
+                    volume.gate.end_part(&op.request, op.len, begun_us, op.window_us);
+                }
                 op.at += u64::from(op.len);
                 op.guest = op.guest.advance(op.len as usize);
                 // An unaligned window must still fit into `REQUEST_MAX` when it is padded to whole blocks.
@@ -351,7 +361,8 @@ impl Shard {
         let op = &self.ops.slots[id as usize];
         if let Some(volume) = self.volumes.get_mut(op.volume) {
             volume.names.end();
-            volume.gate.end(&op.request, op.begun_us, self.clock.now_us());
+            volume.gate.end_part(&op.request, op.len, op.window_us, self.clock.now_us());
+            volume.gate.end(&op.request);
         }
         self.ops.slots[id as usize].state = State::Free;
         self.ops.free.push(id);

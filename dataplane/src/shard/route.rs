@@ -34,6 +34,9 @@ impl Shard {
                     served.store.flush_batch(&mut self.work.store_effects);
                     self.apply_store(disk);
                 }
+                if let Some(served) = self.local_disks.store_mut(disk) {
+                    served.disk.end_batch(&mut self.ring);
+                }
             }
             while !self.work.arrived.done.is_empty() {
                 moved = true;

@@ -17,6 +17,8 @@
 //! Deliberately absent: sockets, clocks, retries of refused requests, and the decision that a peer is lost (the driver
 //! calls [`Client::lose`]).
 
+mod runs;
+
 use std::collections::VecDeque;
 
 use super::LinkCounts;
@@ -412,6 +414,7 @@ impl Client {
         if !self.batch.is_empty() {
             return Some(&mut self.batch);
         }
+        self.push_small_first(out);
         let mut left = self.round.len();
         while left > 0 && self.batch.has_room() {
             if self.credits == 0 {
@@ -432,6 +435,7 @@ impl Client {
                 continue;
             };
             self.push(place, out);
+            self.push_run(place, out);
             self.round.push_back(disk);
         }
         (!self.batch.is_empty()).then_some(&mut self.batch)

@@ -7,6 +7,7 @@
 //! * `stream`: batches outgoing frames into one send, and splits received bytes into frames
 //! * `client`: the owner's end of a link, which sends requests
 //! * `server`: the replica's end, which answers them
+//! * `run`: which writes travel together
 //! * `socket`: the options of a connection
 //!
 //! A link leads from one reactor of an owner's node to one reactor of a replica's node and outlives its connections.
@@ -20,6 +21,7 @@ pub mod fuzz;
 pub mod handshake;
 pub mod message;
 pub mod record;
+mod run;
 pub mod server;
 pub mod socket;
 pub mod stream;

@@ -25,8 +25,10 @@ use super::LinkCounts;
 use super::frame::{DIGEST, FrameError, Head, Kind, META_MAX};
 use super::handshake::SessionKey;
 use super::message::{Notice, decode_request, encode_reply};
+use super::run;
 use super::stream::{Batch, FRAMES_MAX, Incoming, Part};
 use crate::checksum;
+use crate::geometry::RUN_EXTENTS;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, BootId, DISKS_MAX, DiskUuid, PowerId, mask_runs};
 use crate::memory::{Arena, Payload};
 use crate::replica::{Header, Reply, Request, Span, Status};
@@ -39,7 +41,7 @@ const SLOTS: usize = CREDITS + FRAMES_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// The request is being received.
+    /// The request is being received, or the rest of its run.
     Coming,
     /// Waits for requests of earlier sessions to the same disk.
     Held,
@@ -101,6 +103,8 @@ pub struct Server {
     greeted: bool,
     /// The slot of the frame that is being received.
     coming: Option<u16>,
+    /// Large writes that have arrived, and wait while the frame that is being received may continue them.
+    run: Vec<u16>,
     /// Credits to be given with the next frame.
     credits: u16,
     answered: VecDeque<u16>,
@@ -143,6 +147,7 @@ impl Server {
             session: 0,
             greeted: false,
             coming: None,
+            run: Vec::with_capacity(RUN_EXTENTS.into()),
             credits: 0,
             answered: VecDeque::with_capacity(SLOTS),
             sending: Vec::with_capacity(FRAMES_MAX),
@@ -212,6 +217,7 @@ impl Server {
         }
         self.batch.clear();
         self.coming = None;
+        self.run.clear();
         self.answered.clear();
         self.sending.clear();
         self.held.clear();
@@ -248,6 +254,9 @@ impl Server {
     pub fn received(&mut self, bytes: usize, out: &mut Vec<Job>) -> Result<(), FrameError> {
         self.counts.bytes_received += bytes as u64;
         let result = self.incoming.filled(bytes).and_then(|()| self.take_parts(out));
+        if self.coming.is_none() || result.is_err() {
+            self.end_run(out);
+        }
         self.counts.bad_frames += u64::from(result.is_err());
         result
     }
@@ -256,7 +265,7 @@ impl Server {
         while let Some(part) = self.incoming.take()? {
             match part {
                 Part::Head(head, _) => self.head(&head)?,
-                Part::Meta => self.meta()?,
+                Part::Meta => self.meta(out)?,
                 Part::Block(block) => self.block(block)?,
                 Part::End => self.whole(out),
             }
@@ -279,10 +288,16 @@ impl Server {
     }
 
     /// Decodes the request. Its data blocks, if any, follow.
-    fn meta(&mut self) -> Result<(), FrameError> {
+    fn meta(&mut self, out: &mut Vec<Job>) -> Result<(), FrameError> {
         let n = usize::from(self.coming.expect("a header should precede `meta`"));
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT);
         self.slots[n].request = decode_request(self.incoming.head(), self.incoming.meta(), data)?;
+        if let Some(&last) = self.run.last() {
+            let (before, slot) = (&self.slots[usize::from(last)], &self.slots[n]);
+            if before.disk != slot.disk || !run::follows(&before.request, &slot.request) {
+                self.end_run(out);
+            }
+        }
         Ok(())
     }
 
@@ -307,13 +322,29 @@ impl Server {
         Err(FrameError::Data)
     }
 
-    /// Dispatches a fully received request, or holds it back behind jobs of earlier sessions.
+    /// Dispatches a fully received request, unless the next one may continue it.
     fn whole(&mut self, out: &mut Vec<Job>) {
         self.counts.requests += 1;
         let n = self
             .coming
             .take()
             .expect("a header should precede the frame's end");
+        if run::is_large(&self.slots[usize::from(n)].request) {
+            self.run.push(n);
+        } else {
+            self.dispatch(n, out);
+        }
+    }
+
+    fn end_run(&mut self, out: &mut Vec<Job>) {
+        for at in 0..self.run.len() {
+            self.dispatch(self.run[at], out);
+        }
+        self.run.clear();
+    }
+
+    /// Begins a request, or holds it back behind jobs of earlier sessions.
+    fn dispatch(&mut self, n: u16, out: &mut Vec<Job>) {
         let slot = &mut self.slots[usize::from(n)];
         let disk = usize::from(slot.disk);
         if self.old[disk] > 0 {

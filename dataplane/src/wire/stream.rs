@@ -108,7 +108,12 @@ impl Batch {
 
     /// Whether another frame of ordinary size fits.
     pub fn has_room(&self) -> bool {
-        self.frames < FRAMES_MAX && self.bytes < BATCH_BYTES && self.count + 64 < PIECES_MAX
+        self.bytes < BATCH_BYTES && self.has_room_in_run()
+    }
+
+    /// The same for a frame that continues a run, which may exceed the batch's usual size.
+    pub(super) fn has_room_in_run(&self) -> bool {
+        self.frames < FRAMES_MAX && self.count + 64 < PIECES_MAX
     }
 
     /// Adds a frame. The batch must have room, and refers to the data's memory until it is sent.
