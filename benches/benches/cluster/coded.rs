@@ -6,10 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use unibody_dataplane::code::Scheme;
-use unibody_harness::{Cluster, FullDisk, Job, Place, Plan, each, is_coded, taken, wait_within, words};
+use unibody_harness::{
+    Cluster, FullDisk, Job, Place, Plan, Vitastor, each, is_coded, taken, wait_within, words,
+};
 
-use super::vitastor::Vitastor;
-use super::{Args, Contender, HEAD, print_row};
+use super::{Args, HEAD, print_row};
 
 /// The fill of the disks before the first overwrite, in percent.
 const FILL: u64 = 76;

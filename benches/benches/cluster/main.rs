@@ -9,13 +9,12 @@ mod coded;
 mod control;
 mod floor;
 mod unibody;
-mod vitastor;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Parser;
-use unibody_harness::{Job, JobReport, figures, parse_data_size};
+use unibody_harness::{Job, JobReport, Vitastor, figures, parse_data_size};
 
 /// The name of each load, and its options.
 const WORKS: [(&str, &str); 5] = [
@@ -108,6 +107,16 @@ trait Contender {
     }
 }
 
+impl Contender for Vitastor {
+    fn run(&self, job: &Job) -> JobReport {
+        Vitastor::run(self, job)
+    }
+
+    fn daemons(&self) -> Vec<u32> {
+        Vitastor::daemons(self)
+    }
+}
+
 /// Another cluster.
 struct Peer {
     name: &'static str,
@@ -126,7 +135,7 @@ fn peers(dir: &Path, image_bytes: u64) -> Vec<Peer> {
             "No comparison with Ceph: it needs ceph-mon, ceph-mgr, ceph-osd, and fio with the engine rbd\n"
         ),
     }
-    match vitastor::Vitastor::find(image_bytes) {
+    match Vitastor::find(image_bytes) {
         Some(vitastor) => peers.push(Peer {
             name: "Vitastor",
             cluster: Box::new(vitastor),

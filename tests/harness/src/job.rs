@@ -59,7 +59,12 @@ impl Job {
 
     /// Measures it with `unibody bench`, [on core 1](yielding_on_core_1).
     pub fn on_volume(&self, socket: &str) -> JobReport {
-        self.bench(yielding_on_core_1().arg(program_path()), socket)
+        report(&self.bench(yielding_on_core_1().arg(program_path()), socket))
+    }
+
+    /// The same at normal priority, for a benchmark that runs as a test.
+    pub fn on_any_core(&self, socket: &str) -> JobReport {
+        report(&self.bench(&mut program(), socket))
     }
 
     /// Runs it with `unibody bench` at normal priority, so that it ends on a busy machine too.
@@ -67,24 +72,24 @@ impl Job {
         self.bench(&mut program(), socket);
     }
 
-    fn bench(&self, program: &mut Command, socket: &str) -> JobReport {
+    fn bench(&self, program: &mut Command, socket: &str) -> String {
         let place = Place::new();
         let text = format!("[job] ioengine=io_uring direct=1 {} ", self.0).replace(' ', "\n");
         std::fs::write(place.path("job"), text).expect("the directory should be writable");
         let arguments = ["bench", socket, "--json", "--job", &place.str("job")];
-        report(program.args(arguments))
+        stdout(program.args(arguments))
     }
 
     /// Runs it with fio. `target` adds the engine and what that needs.
     pub fn with_fio(&self, target: impl FnOnce(&mut Command) -> &mut Command) -> JobReport {
         let mut fio = Command::new("fio");
         fio.args(words("--name=job --thread --direct=1 --output-format=json"));
-        report(target(&mut fio).args(self.0.split(' ').map(|option| format!("--{option}"))))
+        let fio = target(&mut fio).args(self.0.split(' ').map(|option| format!("--{option}")));
+        report(&stdout(fio))
     }
 }
 
-fn report(command: &mut Command) -> JobReport {
-    let text = stdout(command);
+fn report(text: &str) -> JobReport {
     let begin = text.find('{').expect("the report should be JSON");
     let report: Value = serde_json::from_str(&text[begin..]).expect("the report should be JSON");
     let job = &report["jobs"][0];

@@ -12,6 +12,7 @@ pub mod guest;
 mod job;
 mod loop_device;
 mod machine;
+mod metered;
 pub mod moves;
 pub mod net;
 mod node;
@@ -19,6 +20,8 @@ mod process;
 mod program;
 mod refusal;
 mod session;
+mod upkeep;
+mod vitastor;
 mod vms;
 mod wait;
 
@@ -28,6 +31,7 @@ pub use full::{FullDisk, parse_data_size};
 pub use job::{Job, JobReport, yielding_on_core_1};
 pub use loop_device::{DeviceCounts, LoopDevice};
 pub use machine::{can_run, core_flag, free_address, skip, tool};
+pub use metered::{Cost, Metered};
 pub use node::Node;
 pub use process::{Owned, run};
 pub use program::{
@@ -35,4 +39,6 @@ pub use program::{
 };
 pub use refusal::{is_temporary, when_accepted};
 pub use rustix::process::Signal;
+pub use upkeep::Upkeep;
+pub use vitastor::Vitastor;
 pub use wait::{retry, wait, wait_until, wait_within};

@@ -15,6 +15,7 @@ mod security;
 mod sick;
 mod tasks;
 mod upgrade;
+mod upkeep;
 mod vm;
 
 use std::path::Path;

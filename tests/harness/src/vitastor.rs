@@ -5,21 +5,21 @@
 //! Only the OSDs count as its daemons.
 
 use std::fs;
+use std::process::Command;
 
-use unibody_harness::{Job, JobReport};
-
-use super::Contender;
+use crate::{Job, JobReport, stdout};
 
 const IMAGE: &str = "unibody-bench";
 
-pub(crate) struct Vitastor {
+/// The cluster, with its filled image.
+pub struct Vitastor {
     conf: String,
     engine: String,
 }
 
 impl Vitastor {
     /// Fills the image. `None` if no cluster is named.
-    pub(crate) fn find(image_bytes: u64) -> Option<Self> {
+    pub fn find(image_bytes: u64) -> Option<Self> {
         let vitastor = Vitastor {
             conf: std::env::var("VITASTOR_CONF").ok()?,
             engine: std::env::var("VITASTOR_ENGINE").unwrap_or("libfio_vitastor.so".into()),
@@ -36,10 +36,21 @@ impl Vitastor {
         );
         Some(vitastor)
     }
-}
 
-impl Contender for Vitastor {
-    fn run(&self, job: &Job) -> JobReport {
+    /// Runs a load after a new snapshot, which it then deletes. This needs `vitastor-cli`.
+    pub fn run_with_snapshot(&self, job: &Job) -> JobReport {
+        let snapshot = format!("{IMAGE}@run");
+        let cli = |verb: &str| {
+            stdout(Command::new("vitastor-cli").args([verb, &snapshot, "--config_path", &self.conf]))
+        };
+        cli("snap-create");
+        let report = self.run(job);
+        cli("rm");
+        report
+    }
+
+    /// Runs a load.
+    pub fn run(&self, job: &Job) -> JobReport {
         job.with_fio(|fio| {
             fio.arg("--cpus_allowed=1")
                 .arg(format!("--ioengine={}", self.engine))
@@ -48,7 +59,8 @@ impl Contender for Vitastor {
         })
     }
 
-    fn daemons(&self) -> Vec<u32> {
+    /// Process ids of the OSDs.
+    pub fn daemons(&self) -> Vec<u32> {
         let processes = fs::read_dir("/proc").expect("/proc should be mounted").flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         // An OSD names its process `osd` and its number, so the program's file tells.

@@ -1,0 +1,268 @@
+//! Ages clones of a file system with writes, backups, snapshots and trims, and compares them with a fresh volume, restic,
+//! another build and Vitastor. `benches/README.md` has the method. Under a test runner it runs as `--quick --skip-counts`.
+
+mod ext4;
+mod month;
+mod site;
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use clap::{Parser, value_parser};
+use ext4::Ext4;
+use month::{Backup, Guest};
+use site::Site;
+use unibody_harness::figures::{range, ratio};
+use unibody_harness::{Job, Metered, Place, Plan, Upkeep, Vitastor, parse_data_size};
+
+/// The name of each load, and its options. Reads come first, because writes replace the aged data.
+const WORKS: [(&str, &str); 7] = [
+    ("read, depth 1", "rw=randread bs=4k"),
+    ("read, depth 32", "rw=randread bs=4k iodepth=32"),
+    ("sequential read of 1 MiB, depth 8", "rw=read bs=1M iodepth=8"),
+    ("commit, depth 1", "rw=randwrite bs=4k fsync=1"),
+    ("write, depth 1", "rw=randwrite bs=4k"),
+    ("write, depth 32", "rw=randwrite bs=4k iodepth=32"),
+    ("sequential write of 1 MiB, depth 8", "rw=write bs=1M iodepth=8"),
+];
+const FRESH: &str = "fresh and alone";
+const OTHER: &str = "the other program";
+
+/// Measures aged volumes on three nodes. It needs root, e2fsprogs, restic, iproute2, nftables and two idle cores.
+#[derive(Parser)]
+struct Args {
+    /// The size of the file system [default: 512M].
+    #[arg(long, value_parser = parse_data_size)]
+    size: Option<u64>,
+    /// The days of aging.
+    #[arg(long, default_value = "30", default_value_if("quick", "true", "3"), value_parser = value_parser!(u32).range(2..))]
+    days: u32,
+    /// The length of a run.
+    #[arg(long, default_value = "10", default_value_if("quick", "true", "1"), value_parser = value_parser!(u32).range(1..))]
+    seconds: u32,
+    /// The directory for devices, raw files and repositories.
+    #[arg(long, default_value = "/dev/shm")]
+    dir: PathBuf,
+    /// Give the devices of the aged and fresh volumes a volatile cache, so that they need flushes.
+    #[arg(long)]
+    volatile_cache: bool,
+    /// Also measure a cluster of this program.
+    #[arg(long, value_parser = |path: &str| std::fs::canonicalize(path))]
+    beside: Option<PathBuf>,
+    /// Leave out the counts on an idle cluster.
+    #[arg(long)]
+    skip_counts: bool,
+    /// Only show that the benchmark works.
+    #[arg(long)]
+    quick: bool,
+    /// Cargo passes this.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+impl Args {
+    fn bytes(&self) -> u64 {
+        self.size.unwrap_or(if self.quick { 32 << 20 } else { 512 << 20 })
+    }
+
+    fn place(&self) -> Place {
+        Place::within(&self.dir)
+    }
+
+    /// For our program, and for the other one. All reactors share core 0. The load has core 1.
+    fn plans(&self) -> impl Iterator<Item = Plan> {
+        let programs = [None].into_iter().chain(self.beside.clone().map(Some));
+        programs.map(|program| Plan {
+            place: self.place(),
+            program,
+            ..Plan::with(if self.quick { &[] } else { &["--cores", "0"] })
+        })
+    }
+
+    fn start(&self, plan: Plan) -> Option<Metered> {
+        Metered::start(plan, (8 * self.bytes()).max(2 << 30), self.volatile_cache)
+    }
+}
+
+/// Prints the samples of our site beside those of each peer, and of the other site.
+fn print_rows(what: &str, sites: impl IntoIterator<Item = Vec<f64>>, peers: &[(&str, Vec<f64>)]) {
+    let text = |samples: &[f64]| {
+        let digits = if samples[0] < 100.0 { 3 } else { 0 };
+        match samples {
+            [one] => format!("{one:.digits$}"),
+            _ => range(&mut samples.to_vec(), digits),
+        }
+    };
+    let mut sites = sites.into_iter();
+    let ours = sites.next().expect("our site should be there");
+    let peers = Vec::from_iter(peers.iter().cloned().chain(sites.map(|theirs| (OTHER, theirs))));
+    if peers.is_empty() {
+        println!("| {what} | {} | | |", text(&ours));
+    }
+    for (name, theirs) in peers {
+        let ratio = if theirs.contains(&0.0) {
+            String::new()
+        } else {
+            ratio(&ours, &theirs)
+        };
+        println!(
+            "| {what} | {} | {} ({name}) | {ratio} |",
+            text(&ours),
+            text(&theirs)
+        );
+    }
+}
+
+fn print_head(title: &str) {
+    println!("\n| {title} | Unibody | peer | ratio |\n| --- | --- | --- | --- |");
+}
+
+fn counts(args: &Args) -> Option<()> {
+    let nights = if args.quick { 1 } else { 7 };
+    let all: Vec<_> = args
+        .plans()
+        .map(|plan| Upkeep::count(plan, nights))
+        .collect::<Option<_>>()?;
+    let row = |what, count: fn(&Upkeep) -> f64| print_rows(what, all.iter().map(|one| vec![count(one)]), &[]);
+    print_head("on an idle cluster");
+    row("share of the space that one trim frees", |one| one.freed);
+    row("the same with backups", |one| one.freed_with_backups);
+    row("backup, MiB read per changed block", |one| one.backup_mib);
+    row("merge, KiB sent per changed block", |one| one.merge.sent_kib);
+    row("merge, KiB written or zeroed", |one| one.merge.written_kib);
+    row("merge, flushes", |one| one.merge.flushes);
+    row("device reads per sequential MiB", |one| one.read_new.reads);
+    row("the same after the merges", |one| one.read_merged.reads);
+    row("flushes per discarded MiB", |one| one.discard.flushes);
+    row("the same if unwritten", |one| one.discard_unwritten.flushes);
+    Some(())
+}
+
+fn backups(guests: &[Guest], sites: usize) {
+    let first = Vec::from_iter(guests.iter().map(|guest| &guest.backups[0]));
+    let later = Vec::from_iter(guests.iter().flat_map(|guest| &guest.backups[1..]));
+    let columns = |runs: &[&Backup], of: fn(&Backup) -> &[f64]| {
+        Vec::from_iter((0..sites).map(|site| Vec::from_iter(runs.iter().map(|run| of(run)[site]))))
+    };
+    for (what, runs) in [("first backup, s", &first), ("nightly backup, s", &later)] {
+        let restic = runs.iter().map(|run| run.restic_seconds).collect();
+        print_rows(what, columns(runs, |run| &run.seconds), &[("restic", restic)]);
+    }
+    print_rows(
+        "nightly backup, MiB read per written block",
+        columns(&later, |run| &run.read),
+        &[],
+    );
+}
+
+/// Runs the loads on these MiB of the first clone and of its peers, in turns.
+fn loads(args: &Args, sites: &[Site], fresh: &Metered, mib: Range<u64>) {
+    let (socket, length) = (fresh.attach(1, "fresh"), mib.end - mib.start);
+    let span = format!("offset={}M size={length}M", mib.start);
+    let pieces = |nodes: &Metered, socket: &str| {
+        let job = Job(format!("rw=read bs=1M {span}"));
+        vec![nodes.cost(length, || job.prepare_volume(socket)).reads]
+    };
+    let aged = sites.iter().map(|site| pieces(&site.nodes, &site.sockets[0]));
+    print_rows(
+        "device reads per sequential MiB",
+        aged,
+        &[(FRESH, pieces(fresh, &socket))],
+    );
+
+    // A test leaves the machine's Vitastor alone.
+    let vitastor = args.bench.then(|| Vitastor::find(args.bytes())).flatten();
+    let (runs, step) = if args.quick { (1, 3) } else { (5, 1) };
+    for (row, (work, options)) in WORKS.into_iter().enumerate().step_by(step) {
+        let mut aged = vec![Vec::new(); sites.len()];
+        let mut peers = [FRESH, "aged and alone", "Vitastor with a snapshot"].map(|name| (name, Vec::new()));
+        for seed in row * runs + 1..=(row + 1) * runs {
+            let job = Job(format!(
+                "{options} {span} norandommap time_based runtime={} randrepeat=0 randseed={seed}",
+                args.seconds
+            ));
+            let iops = |socket: &str| match args.quick {
+                true => job.on_any_core(socket).iops,
+                false => job.on_volume(socket).iops,
+            };
+            // Without a new snapshot, only the first run would pay for one.
+            let on_clone = |site: &Site, is_alone: bool| {
+                site.nodes.run(1, "snapshot take vm1 run");
+                let run = || iops(&site.sockets[0]);
+                let iops = if is_alone { run() } else { site.beside_quiet(run) };
+                site.nodes.run(1, "snapshot delete vm1 run");
+                site.nodes.settle();
+                iops
+            };
+            for (site, samples) in sites.iter().zip(&mut aged) {
+                samples.push(on_clone(site, false));
+            }
+            // The node forgets the quiet neighbour meanwhile.
+            peers[0].1.push(iops(&socket));
+            peers[1].1.push(on_clone(&sites[0], true));
+            peers[2]
+                .1
+                .extend(vitastor.iter().map(|peer| peer.run_with_snapshot(&job).iops));
+        }
+        print_rows(
+            &format!("{work}, IOPS"),
+            aged,
+            &peers[..2 + usize::from(vitastor.is_some())],
+        );
+    }
+}
+
+/// `None` if the machine cannot run the nodes.
+fn measure(args: &Args) -> Option<()> {
+    if !args.skip_counts {
+        counts(args)?;
+    }
+    let clusters: Vec<_> = args.plans().map(|plan| args.start(plan)).collect::<Option<_>>()?;
+    let (clones, week) = if args.quick { (1, 1) } else { (3, 7) };
+    let place = args.place();
+    let image = Ext4::make(place.str("base.raw"), args.bytes());
+    let sites = Vec::from_iter(
+        clusters
+            .into_iter()
+            .map(|nodes| Site::new(nodes, &image.path, clones)),
+    );
+    let mut guests = Vec::from_iter((1..=clones).map(|number| Guest::new(&place, &image, number)));
+    for day in 1..=args.days {
+        eprintln!("day {day} of {}", args.days);
+        for guest in &mut guests {
+            guest.live(&sites, day, day.is_multiple_of(week));
+        }
+    }
+    for site in &sites {
+        guests.iter().for_each(|guest| guest.check(&place, site));
+    }
+
+    let fresh = args.start(args.plans().next()?)?;
+    fresh.run(1, &format!("volume create fresh --from {}", guests[0].disk.path));
+    print_head(&format!("after {} days", args.days));
+    let held = month::held(&image, &guests) as f64;
+    let when_fresh = (fresh.settle() / 2) as f64 / month::held(&guests[0].disk, &[]) as f64;
+    let space = sites.iter().map(|site| vec![site.space() as f64 / held]);
+    print_rows(
+        "space of one copy over the data held",
+        space,
+        &[(FRESH, vec![when_fresh])],
+    );
+    backups(&guests, sites.len());
+    loads(args, &sites, &fresh, image.database_mib());
+    Some(())
+}
+
+fn main() {
+    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
+    // Only `cargo bench` passes `--bench`.
+    if has("--bench") {
+        measure(&Args::parse()).expect("the machine should be able to run the nodes");
+    } else if !has("--list") {
+        let mut args = Args::parse_from(["aged", "--quick", "--skip-counts"]);
+        args.dir = std::env::temp_dir();
+        measure(&args);
+    } else if !has("--ignored") {
+        println!("aged: test");
+    }
+}

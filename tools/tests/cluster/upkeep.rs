@@ -1,0 +1,17 @@
+//! Limits on the work of merges, backups and discards. They are counts, so they hold on a busy machine too.
+
+use unibody_harness::{Plan, Upkeep};
+
+#[test]
+fn merges_backups_and_discards_cost_little_and_free_all_space() {
+    let Some(counts) = Upkeep::count(Plan::with(&[]), 1) else {
+        return;
+    };
+    println!("{counts:#?}");
+    assert_eq!([counts.freed, counts.freed_with_backups], [1.0; 2]);
+    assert!(counts.backup_mib > 0.0 && counts.backup_mib <= 1.0);
+    assert!(counts.merge.sent_kib <= 12.0);
+    assert!(counts.merge.flushes <= 0.1);
+    assert!(counts.discard.flushes <= 0.2);
+    assert_eq!(counts.discard_unwritten.flushes, 0.0);
+}
