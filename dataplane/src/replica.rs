@@ -166,6 +166,11 @@ pub struct Others {
     pub next: Version,
     /// The regions of the chunk that have records above epoch zero.
     pub regions: u64,
+    /// Those of them in which each extent has at most one record, with data. Only in a digest of region zero and
+    /// [`HEAD`](crate::history::HEAD).
+    pub flat: u64,
+    /// Most blocks that a [`Request::Merge`] may bring. Zero if the replica takes no such request.
+    pub merge_max: u8,
 }
 
 /// The records that a read takes its blocks from.
@@ -243,7 +248,7 @@ pub enum Request {
         /// When a record is made.
         cover: Cover,
     },
-    /// Read blocks into `data`. Blocks that are holes or bad are left untouched there and named in the answer.
+    /// Read blocks into `data`. Blocks that are holes or bad have no defined content there, and are named in the answer.
     Read {
         /// The blocks.
         span: Span,
@@ -291,6 +296,24 @@ pub enum Request {
         /// A buffer for a whole extent, with block `i` at byte `i * 4096`. Only blocks in `write` are used.
         data: Payload,
     },
+    /// Atomically replace the records of `epoch` and `older` with `image`, in `epoch` and in the slot of `older`. If the two epochs
+    /// are equal, remove that record. The region must not be in doubt or given up. Idempotent.
+    Merge {
+        /// The replica.
+        chunk: ChunkRef,
+        /// Index of the extent in its chunk.
+        extent: u16,
+        /// The epoch of the record that stays.
+        epoch: Version,
+        /// The epoch of the record that goes. Its data must be durable.
+        older: Version,
+        /// The merged record, with a new version.
+        image: ExtentImage,
+        /// The valid blocks of the newer record. Each must [fit the journal](crate::store::entries::looks_like_header).
+        write: BlockMask,
+        /// As for an install.
+        data: Payload,
+    },
     /// Clear the region's in-doubt state, after it was made equal on all in-sync replicas and flushed. The blocks of
     /// its extents that are not valid are durably zeroed before this change becomes durable.
     Settle {
@@ -321,6 +344,8 @@ pub enum Request {
     },
     /// Tell how full the disk is. Answer: `Reply::Room`.
     Room,
+    /// The same for a volume without a code, whose records are not counted.
+    Space,
     /// Durably store the header's stamp, unless the disk has a later one.
     Stamp,
 }
@@ -383,9 +408,10 @@ pub struct Held {
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Settle`, `GiveUp`, `Guard`, `Stamp`, `Flush`, `Confirm`).
+    /// Done (`CreateChunk`, `DropChunk`, `Write`, `Zero`, `Install`, `Merge`, `Settle`, `GiveUp`, `Guard`, `Stamp`, `Flush`, `Confirm`).
     Done,
-    /// To a `Write` with CRC-32U: done, and a flush would add nothing, because the device has no volatile cache.
+    /// To a `Write` with CRC-32U: done, and a flush would add nothing, because the device has no volatile cache. To a `Zero`:
+    /// it has changed nothing.
     Durable,
     /// To `Seal`.
     Sealed(Box<Sealed>),

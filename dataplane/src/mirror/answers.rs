@@ -94,7 +94,14 @@ impl Mirror {
                 if reply == Reply::Durable && was_flushed {
                     self.flushed_to(d, self.flushes.seq());
                 }
-                let bytes = u64::from(self.pieces[p].count) * BLOCK as u64;
+                let mut bytes = u64::from(self.pieces[p].count) * BLOCK as u64;
+                if self.pieces[p].kind == PieceKind::Zero {
+                    self.pieces[p].has_zeroed |= reply == Reply::Done;
+                    // Zeros take little room in the cache of a disk.
+                    if self.is_upgraded() {
+                        bytes = BLOCK as u64;
+                    }
+                }
                 self.count_unstable(bytes, out);
                 if present && self.chunks[c as usize].lost & bit == 0 {
                     let piece = &mut self.pieces[p];

@@ -36,6 +36,9 @@ impl Mirror {
             .chain(&self.bases)
             .any(|base| !base.columns.is_empty())
             && !planted::on(Bug::CloneGoesOn);
+        if bases.iter().any(|base| base.salvage.is_some()) {
+            self.base_holes.forget();
+        }
         let old = std::mem::replace(&mut self.bases, bases);
         let [old, new] = [&old, &self.bases].map(|bases| {
             bases

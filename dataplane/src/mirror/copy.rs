@@ -2,7 +2,7 @@
 //! digests, and installed.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
-use crate::replica::{Request, Span};
+use crate::replica::{Request, Span, View};
 
 use super::plan::Source;
 use super::requests::Step;
@@ -40,7 +40,14 @@ impl Mirror {
                 Source::Raw(slot) => (slot, true),
                 Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
             };
-            self.read_run(t, e, (b as u8, (end - b) as u8), slot, raw, out);
+            self.read_run(
+                t,
+                e,
+                (b as u8, (end - b) as u8),
+                (slot, self.tasks[t].view()),
+                raw,
+                out,
+            );
             b = end;
         }
         if self.tasks[t].reads_left[e] == 0 {
@@ -48,13 +55,13 @@ impl Mirror {
         }
     }
 
-    /// Reads a run of blocks of the present epoch into the task's memory.
+    /// Reads a run of blocks into the task's memory.
     pub(super) fn read_run(
         &mut self,
         t: usize,
         e: usize,
         (first, count): (u8, u8),
-        slot: u8,
+        (slot, view): (u8, View),
         raw: bool,
         out: &mut Vec<Effect>,
     ) {
@@ -67,7 +74,7 @@ impl Mirror {
                 count,
             },
             raw,
-            view: task.view(),
+            view,
             data: self.page(t, e, first.into()),
         };
         self.tasks[t].reads_left[e] += 1;

@@ -134,8 +134,8 @@ impl Mirror {
             return self.cuts.awaited.clear();
         }
         while let Some(&cut) = self.cuts.awaited.first() {
-            let is_written = self.writes.oldest(&self.pieces).is_none_or(|oldest| oldest > cut)
-                && self.coding_horizon() >= cut;
+            let is_written =
+                self.writes.oldest(&self.pieces).is_none_or(|oldest| oldest > cut) && self.horizon() >= cut;
             let is_equal = self.tally.unready == 0 && self.unsettled == 0;
             if self.flushes.stable() < cut && is_written && is_equal && !self.flushes.has_round() {
                 self.begin_round(out);

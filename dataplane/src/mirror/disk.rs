@@ -15,7 +15,7 @@ use crate::replica::Held;
 /// large cache takes long while reads go on. The same holds for requests that may have to wait for flushes.
 pub(super) const FLUSH_SILENCES: u64 = 10;
 
-/// The slots of a disk, as it has last told the owner of a coded volume.
+/// The slots of a disk, as it has last told the owner.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Room {
     /// Those for data, without the reserve.
@@ -24,6 +24,8 @@ pub(super) struct Room {
     /// The free slots that trims may take, and those that they may have taken without the next answer showing it.
     pub(super) for_trims: u64,
     pub(super) trimmed: u64,
+    /// The slots that discards above snapshots may take before the disk is asked again.
+    pub(super) for_discards: u64,
     /// Trims rely on the figures until then.
     pub(super) known_until: u64,
     /// The volume's records, as [`Reply::Room`](crate::replica::Reply::Room) has them.

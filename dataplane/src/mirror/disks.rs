@@ -96,6 +96,7 @@ impl Mirror {
             // Keep the flag from an earlier loss: flushes since then have not restored those writes.
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
+            self.doubt_merges();
             self.lose_replicas(d as u16);
             self.column_disk_changed(d);
         }

@@ -116,7 +116,7 @@ impl Mirror {
                 let oldest = self.writes.oldest(&self.pieces);
                 oldest
                     .map_or(self.versions.last(), |oldest| Version(oldest.0 - 1))
-                    .min(self.coding_horizon())
+                    .min(self.horizon())
             };
             self.flushes.begin_round(version);
         }
@@ -176,6 +176,9 @@ impl Mirror {
             }
         }
         self.flush_progress(out);
+        if self.sweeps.end_flushed(|want| self.disks.are_flushed(want)) {
+            self.flushes.want_round(self.now);
+        }
         for d in 0..self.disks.len() {
             if self.is_untold(&self.disks[d]) {
                 self.send(d as u16, 0, Purpose::Tell, Request::Confirm, out);

@@ -38,7 +38,7 @@ pub struct Limits {
     pub versions: u64,
     /// The time between the flush of a stripe and the shedding of its records. It outlasts the recording of a disk's position.
     pub ripen_ms: u64,
-    /// The same between a discard and the removal of its record, in the epoch of a deleted snapshot.
+    /// The same between a discard and the removal of its record above epoch zero.
     pub keep_zeros_ms: u64,
     /// Blocks that cannot be decoded wait so long for a column that is away and being replaced.
     pub away_ms: u64,
@@ -52,7 +52,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             ops: 256,
-            edges: 8,
+            edges: 128,
             sync: 4,
             io_timeout_ms: 120_000,
             silent_ms: 3_000,

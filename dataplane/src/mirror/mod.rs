@@ -27,8 +27,8 @@
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
 //! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
-//! * Snapshots: `cut` takes one, `sweep` frees what deleted ones held, `room` makes writes wait for that, and `bases` reads
-//!   what a clone never wrote.
+//! * Snapshots: `cut` takes one, `sweep` and `merge` free what deleted ones held, `room` makes writes wait for that, `discard`
+//!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
 //! * `coding`: the stripes beneath a coded volume.
 //! * `status`, and `rest`: when no tick is needed.
 //!
@@ -46,6 +46,7 @@ mod attach;
 mod attend;
 #[cfg(debug_assertions)]
 mod audit;
+mod base_holes;
 mod bases;
 mod bytes;
 mod chunk;
@@ -57,6 +58,7 @@ mod copy;
 mod create;
 mod cut;
 mod direct;
+mod discard;
 mod disk;
 mod disks;
 mod edge_memory;
@@ -70,6 +72,7 @@ mod late;
 mod limits;
 mod load;
 mod locks;
+mod merge;
 mod missing;
 mod piece;
 mod plan;
@@ -188,6 +191,7 @@ pub struct Mirror {
     view: View,
     /// The bases of a clone, nearest first; empty until the driver supplies them.
     bases: Vec<Base>,
+    base_holes: base_holes::BaseHoles,
     sweeps: SweepQueue,
     young_zeros: young_zeros::YoungZeros,
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
@@ -261,6 +265,7 @@ impl Mirror {
             epoch: Version::ZERO,
             view: View::All,
             bases: Vec::new(),
+            base_holes: base_holes::BaseHoles::default(),
             sweeps: SweepQueue::default(),
             young_zeros: young_zeros::YoungZeros::default(),
             crowded: Vec::new(),
@@ -506,7 +511,10 @@ impl Mirror {
                 return;
             }
         }
-        let is_awaited = |pending: &Pending| self.disks[usize::from(pending.disk)].sealed;
+        let is_awaited = |pending: &Pending| {
+            self.disks[usize::from(pending.disk)].sealed
+                && !matches!(pending.purpose, requests::Purpose::Probe { .. })
+        };
         let awaited = self.requests.iter().any(is_awaited);
         if !awaited && !self.tell_stable(out) {
             self.phase = Phase::Detached;

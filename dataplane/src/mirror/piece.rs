@@ -86,6 +86,10 @@ pub(super) struct Piece {
     pub(super) sought: BlockMask,
     /// Its zeros have to hide a stripe.
     pub(super) covers: bool,
+    /// It is a discard that hides older records.
+    pub(super) hides: bool,
+    /// A replica was changed by its zeros.
+    pub(super) has_zeroed: bool,
     /// The epoch that it was last sent with.
     pub(super) epoch: Version,
     /// The piece has already triggered a resync of its region, because no in-sync replica could read its blocks.
@@ -174,6 +178,8 @@ impl Default for Piece {
             has_failed: false,
             sought: 0,
             covers: false,
+            hides: false,
+            has_zeroed: false,
             epoch: Version::ZERO,
             compared: false,
             again: false,

@@ -76,6 +76,10 @@ pub(super) enum Purpose {
         chunk: u32,
     },
     Room,
+    /// Looks for data in the base with this index (`base_holes`).
+    Probe {
+        base: u8,
+    },
 }
 
 /// What a request of a job is for.
@@ -133,6 +137,9 @@ pub(super) enum Step {
         slot: u8,
         extent: u8,
     },
+    Merge {
+        slot: u8,
+    },
     Install {
         slot: u8,
     },
@@ -155,6 +162,7 @@ impl Step {
             | Step::Read { slot, .. }
             | Step::Compare { slot, .. }
             | Step::Hash { slot, .. }
+            | Step::Merge { slot }
             | Step::Install { slot }
             | Step::Flush { slot, .. }
             | Step::Settle { slot }
@@ -166,7 +174,7 @@ impl Step {
     pub(super) fn changes(self) -> bool {
         matches!(
             self,
-            Step::Install { .. } | Step::Settle { .. } | Step::GiveUp { .. }
+            Step::Merge { .. } | Step::Install { .. } | Step::Settle { .. } | Step::GiveUp { .. }
         )
     }
 }

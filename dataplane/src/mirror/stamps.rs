@@ -12,6 +12,11 @@ use crate::replica::{Reply, Request};
 use crate::stamp::Stamp;
 
 impl Mirror {
+    /// Whether the volume has a stamp, so that no node runs release 0.3 or older.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.stamp().is_set()
+    }
+
     /// What a seal or a stamp tells a disk.
     pub(super) fn stamp(&self) -> Stamp {
         match self.limits.stamps && self.config.stamp.is_set() {

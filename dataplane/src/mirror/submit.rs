@@ -197,7 +197,9 @@ impl Mirror {
             PieceKind::Write if piece.edges != 0 => self.read_edges(p, out),
             PieceKind::Write | PieceKind::Zero => {
                 piece.stage = Stage::Sent;
-                if !self.coding.is_on || self.admit_write(p, out) {
+                if (piece.kind == PieceKind::Write || self.admit_zeros(p, out))
+                    && (!self.coding.is_on || self.admit_write(p, out))
+                {
                     self.send_write(p, out);
                 }
             }

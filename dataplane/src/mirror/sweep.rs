@@ -2,17 +2,16 @@
 //!
 //! A task makes each epoch of its region equal on all members, newest first. A sweep then looks at each record:
 //! * If no view shows it, it is removed.
-//! * If the same views show a newer record of its extent, the blocks which that one lacks are copied into it, and the older
-//!   record is removed. This takes no free slot.
+//! * If the same views show a newer record of its extent, the two are merged (`merge`). This takes no free slot.
 //! * If it has only zeros and nothing lies beneath, it is removed.
 //!
-//! Records are removed last, after a flush of all members. No view changes at any moment, so a sweep may end anywhere.
+//! Records with data are removed last, after a flush of all members. No view changes at any moment, so a sweep may end anywhere.
 
 use crate::history::Epochs;
-use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version, mask_runs};
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Payload;
 use crate::planted::{self, Bug};
-use crate::replica::{Crcs, ExtentImage, Request};
+use crate::replica::{ExtentImage, Request};
 use crate::stripe::Record;
 
 use super::chunk::slots;
@@ -56,9 +55,19 @@ impl Mirror {
     /// Queues a region in which a record may have lost its last data.
     pub(super) fn sweep_later(&mut self, chunk: u32, region: u8) {
         let history = &self.config.history;
-        if !history.is_plain() && !history.has_base && !history.has_clones && !self.has_columns(chunk) {
-            self.sweep_region(chunk, region);
+        let can_free = self.is_upgraded() || !history.has_base && !history.has_clones;
+        if !history.is_plain() && can_free && !self.has_columns(chunk) {
+            self.sweep_discards(chunk, region);
         }
+    }
+
+    pub(super) fn sweep_discards(&mut self, chunk: u32, region: u8) {
+        self.sweeps.add(Visit {
+            chunk,
+            region,
+            is_extra: self.is_upgraded(),
+            ..Visit::default()
+        });
     }
 
     pub(super) fn sweep_region(&mut self, chunk: u32, region: u8) {
@@ -78,6 +87,10 @@ impl Mirror {
             _ => return,
         };
         let (layered, again, verifies) = (task.layered, task.sweep_again, task.verifies_next);
+        if task.has_merged && done {
+            self.sweeps.await_flush(self.flushes.seq(), visit);
+            self.flushes.want_round(self.now);
+        }
         if visit.is_first && done {
             for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| layered >> region & 1 != 0) {
                 self.sweep_region(visit.chunk, region);
@@ -99,6 +112,7 @@ impl Mirror {
         let views = self.views();
         let task = &mut self.tasks[t];
         task.stage = Stage::Merging;
+        task.diverged |= task.bytes.diverged;
         // A region in doubt is settled by this task, and swept by the next.
         let is_in_doubt = task.in_doubt != 0;
         task.sweep_again |= is_in_doubt;
@@ -130,9 +144,14 @@ impl Mirror {
                 0
             };
             let wanted = wanted.map(|blocks| blocks & !forgettable);
-            if !is_shown || wanted == Some(0) {
-                // A removal that a crash has interrupted ends before the doubt does: no later owner would know of it.
-                let is_begun = digests().any(|digest| digest.bad & digest.image.valid != 0);
+            // A removal that a crash has interrupted ends before the doubt does: no later owner would know of it.
+            let is_begun = digests().any(|digest| digest.bad & digest.image.valid != 0);
+            let is_chosen = task.diverged >> e & 1 == 0;
+            let in_place = is_chosen
+                && is_shown
+                && twin.is_some_and(|at| self.merges_in_place(t, &self.tasks[t].kept[e][at].image, &image));
+            let task = &mut self.tasks[t];
+            if !is_shown || wanted == Some(0) && !in_place {
                 if !is_in_doubt || is_begun && task.suspect == 0 && !planted::on(Bug::SettleBeforeRemoval) {
                     task.removals.push((e as u8, epoch));
                 }
@@ -146,71 +165,11 @@ impl Mirror {
             if !task.take_memory() {
                 return self.postpone(t);
             }
-            self.read_to_merge(t, e, source, wanted & image.valid, out);
+            self.read_to_merge(t, e, in_place, out);
         }
         if !self.tasks[t].waiting() {
             self.next_epoch(t, out);
         }
-    }
-
-    fn read_to_merge(&mut self, t: usize, e: usize, slot: u8, blocks: BlockMask, out: &mut Vec<Effect>) {
-        self.tasks[t].reads_left[e] = 0;
-        if blocks == 0 {
-            return self.merge_record(t, e, out);
-        }
-        mask_runs(blocks, |first, count| {
-            self.read_run(t, e, (first, count), slot, false, out)
-        });
-    }
-
-    /// Handles the read of a run of blocks. A record with a bad block is not merged.
-    pub(super) fn read_for_merge(
-        &mut self,
-        t: usize,
-        e: usize,
-        run: BlockMask,
-        missing: BlockMask,
-        crcs: &Crcs,
-        out: &mut Vec<Effect>,
-    ) {
-        let task = &mut self.tasks[t];
-        task.reads_left[e] -= 1;
-        let older = task.kept[e]
-            .last()
-            .expect("a record that is merged was kept")
-            .image;
-        let is_wrong = |b: usize| run >> b & 1 != 0 && crcs[b] != older.crcs[b];
-        if missing != 0 || (0..crcs.len()).any(is_wrong) {
-            task.merges[e] = None;
-            if !task.verify {
-                // Another replica may have the block. A task that verifies has tried that already.
-                (task.sweep_again, task.verifies_next) = (true, true);
-            }
-        } else if task.reads_left[e] == 0 {
-            self.merge_record(t, e, out);
-        }
-    }
-
-    /// Adds the blocks that were read to the newer record.
-    fn merge_record(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
-        let Some((at, blocks)) = self.tasks[t].merges[e].take() else {
-            return;
-        };
-        let version = self.next_version(out);
-        let task = &mut self.tasks[t];
-        let older = task.kept[e].pop().expect("a record that is merged was kept");
-        task.removals.push((e as u8, older.epoch));
-        let Record { epoch, image } = &mut task.kept[e][at];
-        image.version = version;
-        image.valid |= older.image.valid & blocks;
-        image.zero |= older.image.zero & blocks;
-        image.lost |= older.image.lost & blocks;
-        for b in (0..image.crcs.len()).filter(|b| blocks >> b & 1 != 0) {
-            image.set_sum(b, older.image.sum(b));
-        }
-        let (epoch, image, write) = (*epoch, *image, older.image.valid & blocks);
-        let data = self.page(t, e, 0);
-        self.install_on_all(t, e, epoch, (image, write, data), out);
     }
 
     pub(super) fn install_on_all(
@@ -243,8 +202,8 @@ impl Mirror {
         }
     }
 
-    /// Notes the records that have only zeros and cover nothing, once all epochs were looked at.
-    pub(super) fn sweep_zeros(&mut self, t: usize) {
+    /// Removes the records that have only zeros and cover nothing, once all epochs were looked at.
+    pub(super) fn sweep_zeros(&mut self, t: usize, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         let is_bare = || !task.codes() && self.bare_regions(task.chunk) >> task.region & 1 != 0;
         if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
@@ -252,9 +211,16 @@ impl Mirror {
         }
         let (history, task) = (&self.config.history, &self.tasks[t]);
         // A clone may read a stale replica, on which the older records are still there.
-        if history.has_base || history.has_clones || task.given_up | task.in_doubt != 0 {
+        let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk as usize].len();
+        let can_free = match self.is_upgraded() && !self.has_columns(task.chunk) {
+            true => is_whole || !history.has_clones,
+            false => !history.has_base && !history.has_clones,
+        };
+        if !can_free || task.given_up | task.in_doubt != 0 {
             return;
         }
+        // For the same reason, all members need the removal of the older records durably.
+        let needs_flush = history.has_clones || !self.may_merge(t);
         for e in 0..EXTENTS_PER_REGION {
             let task = &self.tasks[t];
             let is_empty = |kept: &&Record| kept.image.valid | kept.image.lost == 0;
@@ -262,15 +228,19 @@ impl Mirror {
             let Some(&lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
                 continue;
             };
-            if self.keeps_zeros((task.chunk, task.region), lowest) {
+            let (place, extent) = ((task.chunk, task.region), task.extent(e));
+            if self.may_hide_base((place.0, extent), out) || self.keeps_zeros(place, lowest) {
                 continue;
             }
             let task = &mut self.tasks[t];
             // What it covers must be gone first.
-            if task.removals.iter().all(|&(other, _)| usize::from(other) != e) {
-                task.removals.push((e as u8, lowest.epoch));
+            let is_covering = task.removals.iter().any(|&(other, _)| usize::from(other) == e);
+            task.sweep_again |= is_covering || needs_flush || task.kept[e].len() > 1;
+            match (is_covering, needs_flush) {
+                (true, _) => {}
+                (false, true) => task.removals.push((e as u8, lowest.epoch)),
+                (false, false) => self.remove_zeros(t, e, lowest.epoch, out),
             }
-            task.sweep_again = true;
         }
     }
 

@@ -20,6 +20,8 @@ pub(super) struct Visit {
     pub(super) is_first: bool,
     /// An earlier visit met a bad block, so this one verifies and repairs the region first.
     pub(super) verifies: bool,
+    /// It only looks for discards. These may come without end, so a pass does not wait for it.
+    pub(super) is_extra: bool,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +39,10 @@ pub(super) struct SweepQueue {
     queued: BTreeSet<Visit>,
     /// Visits in progress.
     working: u32,
+    /// How many of the queued visits are extra, and of those in progress.
+    extra: (usize, u32),
+    /// Visits whose merges are durable once all disks are flushed up to this `seq`.
+    unflushed: VecDeque<(u64, Visit)>,
 }
 
 impl SweepQueue {
@@ -74,6 +80,7 @@ impl SweepQueue {
     pub(super) fn add(&mut self, visit: Visit) {
         if self.queued.insert(visit) {
             self.visits.push_back(visit);
+            self.extra.0 += usize::from(visit.is_extra);
         }
     }
 
@@ -89,13 +96,17 @@ impl SweepQueue {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.is_waiting() || self.working > 0
+        self.is_waiting() || self.working > 0 || !self.unflushed.is_empty()
     }
 
     /// The number of the pass, if it is complete and the history does not know that yet.
     #[inline]
     pub(super) fn complete(&self) -> Option<u32> {
-        self.number.filter(|_| !self.has_work())
+        self.number.filter(|_| {
+            self.chunks.is_empty()
+                && (self.visits.len(), self.working) == self.extra
+                && self.unflushed.iter().all(|(_, visit)| visit.is_extra)
+        })
     }
 
     /// Starts the next visit. With `of_new_chunk`, prefers a chunk that the pass has not reached.
@@ -105,16 +116,44 @@ impl SweepQueue {
             is_first: true,
             ..Visit::default()
         };
-        let new = (of_new_chunk || self.visits.is_empty()).then(|| self.chunks.next().map(first));
+        let new = (of_new_chunk || self.visits.len() == self.extra.0).then(|| self.chunks.next().map(first));
         let visit = new.flatten().or_else(|| self.visits.pop_front())?;
         self.queued.remove(&visit);
         self.working += 1;
+        if visit.is_extra {
+            self.extra = (self.extra.0 - 1, self.extra.1 + 1);
+        }
+        Some(visit)
+    }
+
+    /// Keeps a visit open until its merges are durable.
+    pub(super) fn await_flush(&mut self, seq: u64, visit: Visit) {
+        self.unflushed.push_back((
+            seq,
+            Visit {
+                is_first: false,
+                ..visit
+            },
+        ));
+    }
+
+    /// Closes the visits whose merges are durable. Returns whether others are left.
+    pub(super) fn end_flushed(&mut self, is_durable: impl Fn(u64) -> bool) -> bool {
+        while self.unflushed.pop_front_if(|(seq, _)| is_durable(*seq)).is_some() {}
+        !self.unflushed.is_empty()
+    }
+
+    /// Queues one of those visits again.
+    pub(super) fn repeat_unflushed(&mut self) -> Option<Visit> {
+        let (_, visit) = self.unflushed.pop_front()?;
+        self.add(visit);
         Some(visit)
     }
 
     /// Ends a visit. One that is not `done` is queued again.
     pub(super) fn end(&mut self, visit: Visit, done: bool) {
         self.working -= 1;
+        self.extra.1 -= u32::from(visit.is_extra);
         if !done {
             self.add(visit);
         }
@@ -141,6 +180,22 @@ mod tests {
             visit(&mut queue);
         }
         assert_eq!(reached, [0, 1, 2, 0, 1, 2]);
+    }
+
+    #[test]
+    fn a_pass_waits_for_the_flush_of_its_merges_but_not_for_discards() {
+        let mut queue = SweepQueue::default();
+        queue.follow(Some(1), 1, 0);
+        queue.add(Visit {
+            is_extra: true,
+            ..Visit::default()
+        });
+        let visit = queue.take(false).unwrap();
+        queue.end(visit, true);
+        queue.await_flush(7, visit);
+        assert!(queue.end_flushed(|seq| seq < 7) && queue.complete().is_none());
+        queue.end_flushed(|_| true);
+        assert_eq!((queue.complete(), queue.is_waiting()), (Some(1), true));
     }
 
     #[test]

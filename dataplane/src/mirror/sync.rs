@@ -90,6 +90,7 @@ impl Mirror {
             region,
             epoch: if is_plain { Version::ZERO } else { HEAD },
             probing: true,
+            merge_max: u8::MAX,
             verify,
             version_before: self.versions.last(),
             plans: std::mem::take(&mut task.plans),
@@ -210,7 +211,17 @@ impl Mirror {
                 task.given_up |= u8::from(given_up) << slot;
                 task.suspect |= u8::from(suspect) << slot;
                 task.next_epoch = task.next_epoch.max(others.next);
-                task.layered |= others.regions;
+                let history = &self.config.history;
+                // An only record can be abandoned by a restore, or hide a stripe.
+                let needs_all = !history.branches.is_empty() || history.is_kept || history.is_coded;
+                if task.probing || others.merge_max == 0 {
+                    task.layered |= others.regions & if needs_all { u64::MAX } else { !others.flat };
+                }
+                task.merge_max = task.merge_max.min(others.merge_max);
+                task.has_zeros |= task.epoch != Version::ZERO
+                    && extents
+                        .iter()
+                        .any(|extent| extent.image.zero != 0 && extent.image.valid | extent.image.lost == 0);
                 task.digests[usize::from(slot)] = Some(extents);
             }
             (
@@ -252,6 +263,10 @@ impl Mirror {
                 } else {
                     self.count_write(&pending, c, slot);
                 }
+            }
+            // It needs a flush, but no guest loses anything without one.
+            (Step::Merge { .. }, Some(Reply::Done)) => {
+                self.disks[usize::from(pending.disk)].last_write = self.flushes.count_answer()
             }
             (_, Some(Reply::Refused(status))) => {
                 self.tasks[t].failed = true;
@@ -297,6 +312,7 @@ impl Mirror {
             Stage::Merging => self.next_epoch(t, out),
             Stage::GivingUp => self.begin_digests(t, out),
             Stage::Clearing => self.finish_region(t, out),
+            Stage::Freeing => self.flush_region(t, out),
             Stage::Replacing => self.give_up(t),
             Stage::Copying => {
                 if self.tasks[t].surprised {
@@ -373,7 +389,14 @@ impl Mirror {
         if self.remove_leftovers(t, out) {
             return;
         }
-        self.sweep_zeros(t);
+        self.tasks[t].stage = Stage::Freeing;
+        self.sweep_zeros(t, out);
+        if !self.tasks[t].waiting() {
+            self.flush_region(t, out);
+        }
+    }
+
+    fn flush_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {
             return self.remove_records(t, out);
@@ -430,6 +453,9 @@ impl Mirror {
         if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
             self.sweep_region(c, region);
+        } else if task.has_zeros && matches!(task.work, Work::Resync | Work::Rebuild) && self.is_upgraded() {
+            // An earlier owner may have left them.
+            self.sweep_later(c, region);
         }
         self.note_records(c, u64::from(self.tasks[t].has_records()) << region);
         let work = self.tasks[t].work;
@@ -469,6 +495,11 @@ impl Mirror {
         } else {
             Stage::Idle
         };
+        if task.has_merged {
+            // Only some members may have the merge. A write would give their different records the same version.
+            let region = task.region;
+            self.unsettle(c, region);
+        }
         self.hash_again(t);
         self.end_visit(t, false);
         self.end_verifying(t, false);

@@ -36,6 +36,8 @@ pub(super) enum Stage {
     Clearing,
     Copying,
     Merging,
+    /// Removes records of zeros.
+    Freeing,
     Flushing,
     Settling,
     /// Finished and unlocked, but with outstanding requests to lost disks.
@@ -113,7 +115,7 @@ pub(super) struct Task {
     pub(super) probing: bool,
     /// The region has records above epoch zero.
     pub(super) has_upper: bool,
-    /// The regions of the chunk in which a member has records above epoch zero.
+    /// The regions of the chunk in which a member may have records to sweep.
     pub(super) layered: u64,
     pub(super) verify: bool,
     /// The bytes of all extents are compared, not only of those in doubt.
@@ -157,6 +159,16 @@ pub(super) struct Task {
     pub(super) kept: [Vec<Record>; EXTENTS_PER_REGION],
     /// For each extent whose last kept record is being merged: the index of the newer record, and the blocks to move.
     pub(super) merges: [Option<(usize, BlockMask)>; EXTENTS_PER_REGION],
+    /// The extents for which that is done in the slot of the older record (`merge`).
+    pub(super) in_place: u16,
+    /// The extents that have a divergence in any epoch so far.
+    pub(super) diverged: u16,
+    /// Most blocks that all members take in such a merge.
+    pub(super) merge_max: u8,
+    /// The task has sent one.
+    pub(super) has_merged: bool,
+    /// A record above epoch zero has no data.
+    pub(super) has_zeros: bool,
     /// The records to remove at the end, by extent and epoch.
     pub(super) removals: Vec<(u8, Version)>,
     /// Epoch, slot and extent of the records that only an old copy has, newest first.

@@ -61,6 +61,7 @@ impl Mirror {
                         _ if piece.epoch == Version::ZERO => Cover::Data,
                         OpKind::Zero { .. } if piece.covers && self.config.stamp.is_set() => Cover::Stripe,
                         _ if piece.covers => Cover::Base,
+                        OpKind::Discard if piece.hides => Cover::Data,
                         OpKind::Discard => Cover::Nothing,
                         _ if self.config.history.has_base && !planted::on(Bug::ZeroIsAbsent) => Cover::Base,
                         _ => Cover::Data,
@@ -177,7 +178,7 @@ impl Mirror {
             // the given-up mark.
             self.check_region(self.pieces[p].place());
         }
-        if self.pieces[p].kind == PieceKind::Zero {
+        if self.pieces[p].has_zeroed {
             self.flushes.note_zeros(self.pieces[p].version);
             self.sweep_later(c, region);
         }

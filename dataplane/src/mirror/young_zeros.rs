@@ -3,6 +3,8 @@
 //! A copy of a disk from the last seconds before a crash passes for the disk. If it has a record that the other replicas have
 //! removed since, a resync brings that record back, and it hides the later writes beneath it. While the zeros stay, writes go to
 //! their record and win by their version. When they are removed, the recorded position of the disk is past any such copy.
+//!
+//! The delay also lets the disks release the discards, so that a removal need not wait for flushes.
 
 use std::collections::BTreeSet;
 
@@ -30,21 +32,34 @@ impl YoungZeros {
 impl Mirror {
     /// Whether a record of zeros has to stay for now. If so, its region is swept again later.
     pub(super) fn keeps_zeros(&mut self, place: (u32, u8), record: Record) -> bool {
-        let (young, wait) = (&mut self.young_zeros, self.limits.keep_zeros_ms);
-        let stays = wait > 0 && record.epoch > self.epoch && record.image.version > young.old;
+        let stays = self.limits.keep_zeros_ms > 0
+            && (record.epoch > self.epoch || self.is_upgraded())
+            && record.image.version > self.young_zeros.old;
         if stays {
-            let last = self.versions.last().max(record.image.version);
-            young.next.get_or_insert((self.now + wait, last));
-            young.regions.insert(place);
+            self.sweep_when_old(place, record.image.version);
         }
         stays
+    }
+
+    /// Sweeps a region after the delay.
+    pub(super) fn sweep_soon(&mut self, place: (u32, u8)) {
+        self.sweep_when_old(place, Version::ZERO);
+    }
+
+    fn sweep_when_old(&mut self, place: (u32, u8), version: Version) {
+        let next = (
+            self.now + self.limits.keep_zeros_ms,
+            self.versions.last().max(version),
+        );
+        self.young_zeros.next.get_or_insert(next);
+        self.young_zeros.regions.insert(place);
     }
 
     pub(super) fn sweep_aged_zeros(&mut self) {
         if let Some((_, version)) = self.young_zeros.next.take_if(|(at, _)| *at <= self.now) {
             self.young_zeros.old = version;
             for (chunk, region) in std::mem::take(&mut self.young_zeros.regions) {
-                self.sweep_region(chunk, region);
+                self.sweep_discards(chunk, region);
             }
             self.sync_queue.tasks_due = true;
         }

@@ -146,6 +146,26 @@ impl Store {
                 }
                 (*chunk, *extent, u16::MAX, true)
             }
+            Request::Merge {
+                chunk,
+                extent,
+                epoch,
+                older,
+                image,
+                write,
+                ..
+            } => {
+                let is_valid = codec::masks_agree(image.valid, image.zero, image.lost)
+                    && (write | image.crc_u) & !image.valid == 0
+                    && write.count_ones() <= self.merge_max().into()
+                    && image.version.0 != 0
+                    && (1..HEAD.0).contains(&epoch.0)
+                    && (older < epoch || older == epoch && image.known() == 0);
+                if !is_valid {
+                    return Err(Status::Invalid);
+                }
+                (*chunk, *extent, u16::MAX, true)
+            }
             Request::Digest { chunk, region, .. }
             | Request::Settle { chunk, region }
             | Request::GiveUp { chunk, region, .. } => {
@@ -163,7 +183,7 @@ impl Store {
                 };
             }
             Request::Map(chunk) | Request::Guard { chunk, .. } => (*chunk, 0, 0, false),
-            Request::Flush | Request::Confirm | Request::Room => return Ok(Claim::NOTHING),
+            Request::Flush | Request::Confirm | Request::Room | Request::Space => return Ok(Claim::NOTHING),
             Request::Seal | Request::Stamp => unreachable!("handled above"),
         };
         if chunk.key.volume != header.volume || extent >= 1024 {

@@ -5,7 +5,7 @@
 
 use super::codec::ChunkState;
 use super::entries::ENTRY_MAX;
-use super::ops::{FREES_MAX, Step};
+use super::ops::{QUICK_FREES_MAX, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Store, thin};
 use crate::ids::{EXTENTS_PER_CHUNK, EXTENTS_PER_REGION, Version};
@@ -35,7 +35,7 @@ impl Background {
         Background {
             now_ms: 0,
             has_work,
-            next: Vec::with_capacity(FREES_MAX),
+            next: Vec::with_capacity(QUICK_FREES_MAX),
         }
     }
 
@@ -66,6 +66,7 @@ impl Store {
             return;
         }
         self.thin.iter_mut().for_each(thin::Thin::relax);
+        self.flusher.hurry_frees();
         // Clean marks that come once a second share their journal blocks.
         let cleaned_ms = if self.log.is_some() {
             now_ms / 1000 * 1000
@@ -189,8 +190,11 @@ impl Store {
                 true => slot != ABSENT || !chunk.uppers.of(extent).is_empty(),
                 false => slot != ABSENT && slot & EMPTY != 0 && !given_up,
             };
-            if is_wanted {
-                let Some(i) = self.ops.take_free() else { break };
+            // A free behind a carried discard would ask for its flushes.
+            if is_wanted && (dropping || !self.is_upgraded() || !self.ops.is_carrying(place, extent)) {
+                let Some(i) = self.ops.take_free(self.is_zero_already(place, slot & !EMPTY)) else {
+                    break;
+                };
                 self.tables.chunks[place as usize].freeing += 1;
                 if self.ops.order(i, place, extent, u16::MAX, true) {
                     self.advance(i, out);

@@ -59,6 +59,8 @@ pub(super) struct Cache {
     /// that holds nearly all keeps few.
     reserve: usize,
     hand: usize,
+    /// The operation that needs two pages at once, and these pages. They keep their frames.
+    pinned: Option<(u32, [u32; 2])>,
     /// The clock has found no frame, and none was released since.
     is_exhausted: bool,
     dirty: usize,
@@ -87,6 +89,7 @@ impl Cache {
                 uncached => uncached.clamp(frames / 32, frames / 4),
             },
             hand: 0,
+            pinned: None,
             is_exhausted: false,
             dirty: 0,
             loading: 0,
@@ -135,6 +138,7 @@ impl Cache {
             match frame.held {
                 Held::Loading => continue,
                 Held::Page if frame.dirty || frame.writing || frame.changed != 0 => continue,
+                Held::Page if self.pinned.is_some_and(|(_, pages)| pages.contains(&frame.page)) => continue,
                 Held::Page if frame.recent => {
                     frame.recent = false;
                     continue;
@@ -152,6 +156,18 @@ impl Cache {
         }
         self.is_exhausted = true;
         None
+    }
+
+    /// Keeps two pages for an operation. Returns false if another one has pinned some.
+    pub(super) fn pin(&mut self, op: u32, pages: [u32; 2]) -> bool {
+        self.pinned.get_or_insert((op, pages)).0 == op
+    }
+
+    /// Returns whether the operation had pinned pages.
+    pub(super) fn unpin(&mut self, op: u32) -> bool {
+        let had = self.pinned.take_if(|(by, _)| *by == op).is_some();
+        self.is_exhausted &= !had;
+        had
     }
 
     /// The operations that wait for a frame's page to be loaded.

@@ -6,17 +6,20 @@
 //! the operation keeps its blocks: reads take them from the copy, further small writes are carried too, and all else waits.
 //!
 //! Operations go home in order and in batches, so that two writes of one block never overlap.
+//!
+//! Merges and discards of whole extents are carried in the same way, and zero their blocks when they go home. So hundreds of them share
+//! a flush. All later changes of their extent wait for their release.
 
 use std::collections::VecDeque;
 
 use super::codec::{ExtentRecord, Record};
 use super::entries::{CARRIED_ENTRY, CHUNK_CHANGE, ENTRY_MAX, Entry, looks_like_header};
-use super::ops::{NIL, Step};
+use super::ops::{NIL, OPS_MAX, Step, Wipe};
 use super::{Effect, Store, Tag};
 use crate::checksum;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, mask_runs};
 use crate::planted::{self, Bug};
-use crate::replica::{Reply, Request, Span};
+use crate::replica::{Reply, Request};
 
 /// Most blocks of a carried write. For a larger one, writing it twice would cost more than the wait.
 pub(super) const BLOCKS_MAX: u8 = 4;
@@ -24,6 +27,9 @@ pub(super) const BLOCKS_MAX: u8 = 4;
 pub(super) const PAGES: usize = 512;
 /// So many new blocks ask for a flush.
 const BATCH: usize = PAGES / 4;
+/// Merges and discards wait while so many pages or operations are in use. The rest is for writes.
+const SHARED_PAGES: usize = PAGES - BATCH;
+const SHARED_OPS: usize = OPS_MAX / 2;
 
 /// The carried writes that are not released.
 #[derive(Debug)]
@@ -41,6 +47,10 @@ pub(super) struct Carry {
     writing: usize,
     /// Blocks that were taken since the last flush was sent.
     fresh: usize,
+    /// The same for operations without data. Two count as one block.
+    fresh_empty: usize,
+    /// An operation waits for a release.
+    is_full: bool,
     /// Something waits for the operations that need the journal up to here.
     awaited: u64,
 }
@@ -49,13 +59,15 @@ impl Carry {
     pub(super) fn new(first_page: usize) -> Self {
         Carry {
             first_page,
-            queue: VecDeque::with_capacity(PAGES),
+            queue: VecDeque::with_capacity(OPS_MAX),
             next: 0,
             sent: 0,
             home: 0,
             covered: 0,
             writing: 0,
             fresh: 0,
+            fresh_empty: 0,
+            is_full: false,
             awaited: 0,
         }
     }
@@ -92,15 +104,20 @@ impl Carry {
                 .get(self.sent)
                 .is_some_and(|&(_, need, _)| need <= complete);
         is_free && self.home > 0
-            || helps && self.writing == 0 && (is_free || oldest < self.awaited || self.fresh >= BATCH)
+            || helps
+                && self.writing == 0
+                && (is_free
+                    || oldest < self.awaited
+                    || self.is_full
+                    || self.fresh + self.fresh_empty / 2 >= BATCH)
     }
 
     pub(super) fn flush_sent(&mut self) {
-        (self.covered, self.fresh) = (self.home, 0);
+        (self.covered, self.fresh, self.fresh_empty) = (self.home, 0, 0);
     }
 
-    /// Where a copy of so many blocks would begin, if there is room. A copy does not wrap around.
-    fn room(&self, blocks: usize) -> Option<usize> {
+    /// Where a copy of so many blocks would begin, if it fits within `limit` pages. A copy does not wrap around.
+    fn room(&self, blocks: usize, limit: usize) -> Option<usize> {
         let Some(&(.., first)) = self.queue.front() else {
             return Some(0);
         };
@@ -108,7 +125,12 @@ impl Carry {
             true => self.next.next_multiple_of(PAGES),
             false => self.next,
         };
-        (at + blocks - first <= PAGES).then_some(at)
+        (at + blocks - first <= limit).then_some(at)
+    }
+
+    /// The arena page of a copy that begins at `at`.
+    pub(super) fn page(&self, at: usize) -> usize {
+        self.first_page + at % PAGES
     }
 }
 
@@ -126,7 +148,7 @@ impl Store {
             unreachable!()
         };
         let (place, count) = (self.ops[i].place, usize::from(span.count));
-        let Some(at) = self.carry.room(count) else {
+        let Some(at) = self.carry.room(count, PAGES) else {
             return self.write_in_place(i, out);
         };
         if !self.make_room_with(
@@ -136,7 +158,7 @@ impl Store {
         ) {
             return self.ops.await_journal(i);
         }
-        let page = self.carry.first_page + at % PAGES;
+        let page = self.carry.page(at);
         let copy = self.arena.bytes_mut(page, count);
         // SAFETY: the sender keeps the payload until the reply, and no other operation has these pages.
         unsafe { checksum::gather(data, copy.len(), copy.as_mut_ptr()) };
@@ -153,12 +175,37 @@ impl Store {
             self.journal
                 .append(&mut self.arena, &Entry::Carried { slot, block, crc });
         }
-        self.journal.attach(&self.arena, page, count);
+        self.counters.writes += 1;
+        self.counters.carried += 1;
+        self.enqueue(i, slot, need, (at, count));
+    }
+
+    /// Makes room to carry a merge or discard with so many blocks. Returns where its copy begins, or parks it.
+    pub(super) fn room_to_carry(&mut self, i: u32, count: usize, out: &mut Vec<Effect>) -> Option<usize> {
+        let at = self
+            .carry
+            .room(count, SHARED_PAGES)
+            .filter(|_| self.carry.len() < SHARED_OPS);
+        self.carry.is_full |= at.is_none();
+        let size = CHUNK_CHANGE + 2 * ENTRY_MAX + count * CARRIED_ENTRY;
+        if at.is_none() || !self.make_room_with(size, count as u64, out) {
+            self.ops.await_journal(i);
+            return None;
+        }
+        at
+    }
+
+    /// Queues an operation whose entries are in the open journal block.
+    #[inline]
+    pub(super) fn enqueue(&mut self, i: u32, slot: u32, need: u64, (at, count): (usize, usize)) {
+        let page = self.carry.page(at);
+        match count {
+            0 => self.carry.fresh_empty += 1,
+            _ => self.journal.attach(&self.arena, page, count),
+        }
         (self.ops[i].slot, self.ops[i].copy) = (slot, page as u32);
         self.carry.queue.push_back((i, need, at));
         (self.carry.next, self.carry.fresh) = (at + count, self.carry.fresh + count);
-        self.counters.writes += 1;
-        self.counters.carried += 1;
         self.wait_journal(i);
     }
 
@@ -180,14 +227,28 @@ impl Store {
             reply,
         });
         self.ops.tell_seals(i);
-        self.ops[i].step = Step::Carried;
+        let op = &mut self.ops[i];
+        op.step = Step::Carried;
+        // From now on the mask has the blocks of the copy.
+        match op.request {
+            Some(Request::Merge { write, .. }) => op.mask = write,
+            Some(Request::Zero { .. }) => op.mask = 0,
+            _ => {}
+        }
         self.ops.wake_after(i);
     }
 
-    fn span_of(&self, i: u32) -> Span {
-        match self.ops[i].request {
-            Some(Request::Write { span, .. }) => span,
-            _ => unreachable!("only writes are carried"),
+    /// The arena page with the copy of a block.
+    fn copy_of(&self, i: u32, block: u8) -> usize {
+        let op = &self.ops[i];
+        (op.copy + (op.mask & ((1 << block) - 1)).count_ones()) as usize
+    }
+
+    #[cold]
+    fn wipe(&mut self, i: u32, out: &mut Vec<Effect>) {
+        let Wipe { blocks, vacated } = self.ops[i].wipe;
+        for (slot, blocks) in vacated.into_iter().chain([(self.ops[i].slot, blocks)]) {
+            mask_runs(blocks, |first, count| self.zero_data(i, slot, first, count, out));
         }
     }
 
@@ -204,19 +265,25 @@ impl Store {
         // Newest first: a block gets only its last write.
         for n in (self.carry.sent..end).rev() {
             let i = self.carry.queue[n].0;
-            let (span, slot, copy) = (self.span_of(i), self.ops[i].slot, self.ops[i].copy as usize);
-            let region = usize::from(span.extent) / EXTENTS_PER_REGION;
+            let slot = self.ops[i].slot;
+            let region = usize::from(self.ops[i].extent) / EXTENTS_PER_REGION;
             self.tables.chunks[self.ops[i].place as usize].marked |= 1 << region;
             mask_runs(
-                span.mask() & !self.ops.being_written_to(i, slot),
+                self.ops[i].mask & !self.ops.being_written_to(i, slot),
                 |first, count| {
-                    let data = self.arena.payload(copy + usize::from(first - span.first));
+                    let data = self.arena.payload(self.copy_of(i, first));
                     self.write_data(i, slot, first, count, data, out);
                 },
             );
+            if !self.ops[i].is_write() {
+                self.wipe(i, out);
+            }
             self.carry.writing += usize::from(self.ops[i].ios > 0);
         }
         self.carry.sent = self.carry.sent.max(end);
+        if self.carry.writing == 0 {
+            self.carry.home = self.carry.sent;
+        }
     }
 
     /// The data of an operation is in its slot.
@@ -237,7 +304,16 @@ impl Store {
         let covered = std::mem::take(&mut self.carry.covered);
         for _ in 0..covered {
             let (i, ..) = self.carry.queue.pop_front().expect("it was counted");
+            if !self.ops[i].is_write()
+                && let Some((slot, _)) = self.ops[i].wipe.vacated
+            {
+                self.deallocated(slot);
+                self.release_slot(slot);
+            }
             self.end(i, Reply::Done, out);
+        }
+        if covered > 0 && std::mem::take(&mut self.carry.is_full) {
+            self.ops.journal_moved();
         }
         (self.carry.sent, self.carry.home) = (self.carry.sent - covered, self.carry.home - covered);
         self.send_home(out);
@@ -251,21 +327,20 @@ impl Store {
         };
         let mut earlier = self.ops.carrier_before(i);
         while earlier != NIL && !planted::on(Bug::ReadSkipsCarried) {
-            let (written, copy) = (self.span_of(earlier), self.ops[earlier].copy as usize);
             let held = if self.ops[earlier].slot == slot {
-                written.mask() & blocks
+                self.ops[earlier].mask & blocks
             } else {
                 0
             };
             mask_runs(held, |first, count| {
-                let from = self
-                    .arena
-                    .bytes(copy + usize::from(first - written.first), count.into());
+                let from = self.arena.bytes(self.copy_of(earlier, first), count.into());
                 let to = data.advance(usize::from(first - span.first) * BLOCK);
                 let op = &mut self.ops[i];
                 let run = usize::from(first)..usize::from(first + count);
                 // SAFETY: the sender keeps the payload until the reply, and the copy does not change before its release.
-                unsafe { checksum::copy_out(from.as_ptr(), to, &mut op.found[run.clone()], BlockMask::MAX) };
+                unsafe {
+                    checksum::copy_out(from.as_ptr(), to, &mut op.found[run.clone()], op.crc_u >> first)
+                };
                 run.for_each(|b| op.bad |= BlockMask::from(op.found[b] != op.expected[b]) << b);
             });
             blocks &= !held;

@@ -114,6 +114,8 @@ fn walk(
     let mut data = vec![0; EXTENT];
     let log: Vec<_> = loaded.header.log.iter().flat_map(|log| log.used_runs()).collect();
     let slots_in_reach = loaded.pages_in_reach() * RECORDS_PER_PAGE as u64;
+    let vacated =
+        std::collections::BTreeSet::from_iter(loaded.journaled.vacated.iter().map(|&(_, slot)| slot));
     loaded.scan(io, super::load::Pages::All, |io, first, page, _| {
         let mut free = Vec::with_capacity(RECORDS_PER_PAGE);
         for (slot, bytes) in loaded.layout.slots_of(first).zip(page.chunks_exact(RECORD)) {
@@ -124,6 +126,7 @@ fn walk(
                     let window = slot / WINDOW;
                     if window < loaded.header.zeroed
                         && !loaded.windows.contains(&window)
+                        && !vacated.contains(&slot)
                         && !log.iter().any(|run| run.contains(&slot))
                     {
                         free.push(slot);

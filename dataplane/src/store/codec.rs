@@ -22,6 +22,8 @@ pub const FORMAT_LOG: u32 = 3;
 pub const FORMAT_STRIPES: u32 = 4;
 /// The format of a disk that has stamps.
 pub const FORMAT_STAMPS: u32 = 5;
+/// The format of a disk whose journal may free a slot before it is zeroed.
+pub const FORMAT_MERGES: u32 = 6;
 /// Bytes of an extent record.
 pub const RECORD: usize = 128;
 /// Records of a page.
@@ -187,7 +189,7 @@ impl Superblock {
         }
         let version = get_u32(b, 8);
         let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
-        if intact && version > FORMAT_STAMPS {
+        if intact && version > FORMAT_MERGES {
             return Err(SuperError::Newer(version));
         }
         if !intact || version < FORMAT_VERSION {

@@ -8,7 +8,7 @@ use super::{Effect, Store};
 use crate::code::role;
 use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{ChunkRef, Reply, Status};
+use crate::replica::{ChunkRef, Reply, Request, Status};
 
 impl Store {
     pub(super) fn answer_map(&mut self, i: u32, out: &mut Vec<Effect>) {
@@ -32,6 +32,11 @@ impl Store {
             self.slots() as u32,
             self.ops[i].header.volume,
         );
+        if self.ops[i].request == Some(Request::Space) {
+            let is_full = self.thin.as_ref().is_some_and(super::Thin::is_full);
+            let (free, records) = (if is_full { 0 } else { free }, [0; 3]);
+            return self.end(i, Reply::Room { free, slots, records }, out);
+        }
         let records = *self.records.entry(volume).or_insert_with(|| {
             let entries = self
                 .tables

@@ -56,8 +56,14 @@ pub(super) fn place_log(
     Ok(None)
 }
 
-/// Zeroes the free slots of the windows: a write whose record was lost may have reached them. Durable with the commit.
+/// Zeroes the free slots of the windows: a write whose record was lost may have reached them. Also zeroes the slots that
+/// merges have just freed. Durable with the commit.
 pub(super) fn zero_windows(io: &mut dyn BlockIo, loaded: &Loaded, slots: &Slots) -> Result<(), IoError> {
+    for &(_, slot) in &loaded.journaled.vacated {
+        if slots.is_free(slot) && !planted::on(Bug::VacatedKeepsData) {
+            io.write_zeroes(loaded.layout.block_at(slot, 0), EXTENT as u64)?;
+        }
+    }
     for &window in loaded.windows.range(..slots.windows()) {
         for (first, count) in slots.free_runs(window) {
             io.write_zeroes(loaded.layout.block_at(first, 0), u64::from(count) * EXTENT as u64)?;
@@ -118,6 +124,7 @@ impl Store {
             slots,
             chunks,
             volumes,
+            ..
         } = &loaded.journaled;
         for &slot in slots.iter().filter(|_| !planted::on(Bug::JournalSkipsLog)) {
             self.cache.note_change(frame(self, slot), slot);

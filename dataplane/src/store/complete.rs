@@ -20,9 +20,10 @@ impl Store {
             self.mark_loss(out);
             self.fail(Failure::Gone, out);
         }
-        if kind == Kind::Data as u8 || kind == Kind::Verify as u8 {
+        if kind == Kind::Data as u8 || kind == Kind::Verify as u8 || kind == Kind::Early as u8 {
             self.ops[index].ios -= 1;
             if kind == Kind::Data as u8 && extent == ZEROS {
+                self.tables.chunks[self.ops[index].place as usize].zeroed_in = self.flusher.sent;
                 self.zeroed(index, count);
             }
             if self.failed.is_some() {
@@ -32,6 +33,8 @@ impl Store {
                 }
             } else if kind == Kind::Verify as u8 {
                 self.verify_completed(index, extent, first, count, completion, out);
+            } else if kind == Kind::Early as u8 {
+                self.early_completed(index, first, count, completion);
             } else if let Some(Request::Read { .. }) = self.ops[index].request {
                 self.read_completed(index, first, count, completion, out);
             } else if !ok {

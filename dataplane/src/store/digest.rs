@@ -188,7 +188,10 @@ impl Store {
         if self.ops[i].ios > 0 || self.ops[i].step != Step::Under {
             return;
         }
-        let Some(Request::Digest { chunk, region, .. }) = self.ops[i].request else {
+        let Some(Request::Digest {
+            chunk, region, epoch, ..
+        }) = self.ops[i].request
+        else {
             unreachable!()
         };
         if self.ops[i].failed.is_some() || !self.alive(self.ops[i].place, &chunk) {
@@ -220,6 +223,13 @@ impl Store {
             others: Others {
                 next: self.ops[i].next_epoch,
                 regions: uppers.regions(),
+                flat: match (region, epoch) {
+                    (0, HEAD) if self.is_upgraded() => {
+                        self.tables.chunks[self.ops[i].place as usize].flat_regions()
+                    }
+                    _ => 0,
+                },
+                merge_max: self.merge_max(),
             },
             extents,
         };

@@ -24,7 +24,7 @@ const ENTRY_HEADER: usize = 16;
 const JOURNAL_MAGIC: u64 = u64::from_le_bytes(*b"UniBodyJ");
 
 /// Whether a block begins like one of the journal.
-pub(super) fn looks_like_header(block: &[u8]) -> bool {
+pub fn looks_like_header(block: &[u8]) -> bool {
     get_u64(block, 0) == JOURNAL_MAGIC
 }
 

@@ -81,7 +81,9 @@ impl FirstWrites {
 impl Store {
     /// Notes that the data of a write that has set marks is written.
     pub(super) fn first_written(&mut self, i: u32) {
-        self.first_writes.is_urgent |= !self.ops[i].may_carry;
+        // Whole extents mostly come from a stream, which does not return to them.
+        let is_streamed = self.ops[i].mask == BlockMask::MAX && self.is_upgraded();
+        self.first_writes.is_urgent |= !self.ops[i].may_carry && !is_streamed;
         let (op, waiting) = (&self.ops[i], &mut self.first_writes.waiting);
         if waiting.len() < WAITING_MAX {
             waiting.push_back(Written {

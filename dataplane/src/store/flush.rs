@@ -21,6 +21,12 @@ pub(super) struct Flusher {
     /// Operations that wait for the flush in flight.
     covered: List,
     in_flight: bool,
+    /// How many flushes were sent, and have ended. The opening's is the first.
+    pub(super) sent: u64,
+    pub(super) ended: u64,
+    /// The background frees in `ready`, which wait for each other, and whether anything else is there.
+    frees: usize,
+    is_awaited: bool,
     /// The device has no volatile cache.
     pub(super) is_write_through: bool,
     /// When the last flush was sent, as of the last tick.
@@ -48,6 +54,10 @@ impl Flusher {
             ready: List::EMPTY,
             covered: List::EMPTY,
             in_flight: false,
+            sent: 1,
+            ended: 1,
+            frees: 0,
+            is_awaited: false,
             is_write_through: false,
             sent_ms: 0,
             reach: 0,
@@ -84,6 +94,11 @@ impl Flusher {
     /// Calls [`Store::raise_completed`] after the next flush.
     pub(super) fn flush_for_raise(&mut self) {
         self.raise = true;
+    }
+
+    /// Ends the wait of frees for the rest of their batch.
+    pub(super) fn hurry_frees(&mut self) {
+        self.is_awaited |= self.frees > 0;
     }
 
     /// Asks for a flush that begins when the journal is complete up to `need`.
@@ -131,10 +146,18 @@ impl Store {
         self.ops[i].step = step;
         self.ops[i].need = need;
         if need <= self.journal.complete() {
-            self.ops.push(&mut self.flusher.ready, i);
+            self.await_next_flush(i);
         } else {
             self.ops.push(&mut self.flusher.pending, i);
         }
+    }
+
+    fn await_next_flush(&mut self, i: u32) {
+        match self.ops[i].request.is_none() && self.is_upgraded() {
+            true => self.flusher.frees += 1,
+            false => self.flusher.is_awaited = true,
+        }
+        self.ops.push(&mut self.flusher.ready, i);
     }
 
     /// Queues the operations whose journal blocks are now written for the next flush.
@@ -149,7 +172,7 @@ impl Store {
                 self.flusher.pending = list;
                 break;
             }
-            self.ops.push(&mut self.flusher.ready, i);
+            self.await_next_flush(i);
         }
     }
 
@@ -157,6 +180,7 @@ impl Store {
     pub(super) fn send_flush(&mut self, out: &mut Vec<Effect>) -> bool {
         if std::mem::take(&mut self.ops.is_held_up) || self.closing {
             self.carry.hurry();
+            self.flusher.hurry_frees();
         }
         // Carried writes will bring a flush soon.
         let cleaning_min = if self.carry.len() > 0 { CLEANING_MAX / 2 } else { 1 };
@@ -165,7 +189,8 @@ impl Store {
         let wanted = checkpoint
             || is_due(self.flusher.marks)
             || self.flusher.raise
-            || !self.flusher.ready.is_empty()
+            || self.flusher.is_awaited
+            || self.flusher.frees >= self.ops.frees().max(1)
             || self.flusher.cleaning.len() >= cleaning_min
             || self
                 .carry
@@ -175,6 +200,8 @@ impl Store {
         }
         self.flusher.covered = self.flusher.ready;
         self.flusher.ready = List::EMPTY;
+        (self.flusher.frees, self.flusher.is_awaited) = (0, false);
+        self.flusher.sent += 1;
         self.flusher.checkpoint_covered = checkpoint;
         self.flusher.raise_covered = std::mem::take(&mut self.flusher.raise);
         std::mem::swap(&mut self.flusher.cleaning, &mut self.flusher.cleaning_covered);
@@ -199,6 +226,7 @@ impl Store {
     /// The flush succeeded.
     pub(super) fn flushed(&mut self, out: &mut Vec<Effect>) {
         self.flusher.in_flight = false;
+        self.flusher.ended = self.flusher.sent;
         self.journal.flushed(self.flusher.reach);
         let mut covered = self.flusher.covered;
         self.flusher.covered = List::EMPTY;

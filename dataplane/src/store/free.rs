@@ -61,7 +61,7 @@ impl Store {
             self.end_freeing(i, out);
         } else {
             self.ops[i].slot = slot;
-            if planted::on(Bug::ReuseEarly) {
+            if self.is_zero_already(place, slot) || planted::on(Bug::ReuseEarly) {
                 return self.journal_freeing(i, out);
             }
             self.begin_zeroing(i, out);
@@ -72,6 +72,15 @@ impl Store {
     /// proves that the extent is zero.
     pub(super) fn needs_record(&self, place: u32, extent: u16) -> bool {
         self.in_doubt(place, extent) || self.unknown(place, extent)
+    }
+
+    /// Whether the slot of an empty extent outside of doubt needs no second zeroing: a flush has covered the first.
+    pub(super) fn is_zero_already(&self, place: u32, slot: u32) -> bool {
+        let chunk = &self.tables.chunks[place as usize];
+        self.is_upgraded()
+            && chunk.entry.state == ChunkState::Live
+            && chunk.zeroed_in < self.flusher.ended
+            && !self.is_allocated(slot)
     }
 
     pub(super) fn stable_of(&self, place: u32) -> Version {
@@ -116,12 +125,16 @@ impl Store {
         self.wait_flush(i, need, Step::FreeFlush);
     }
 
-    /// Releases the slot for reuse, once the free is durable.
-    pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
-        let slot = self.ops[i].slot;
+    /// Releases a slot for reuse, once its zeros and its free are durable.
+    pub(super) fn release_slot(&mut self, slot: u32) {
         self.windows.free_slot(slot);
         self.first_writes.forget(slot);
         self.counters.freed += 1;
+    }
+
+    /// Ends an operation whose free is durable.
+    pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
+        self.release_slot(self.ops[i].slot);
         if self.ops[i].request.is_some() {
             debug_assert!(matches!(self.ops[i].request, Some(Request::Install { .. })));
             self.end(i, Reply::Done, out);

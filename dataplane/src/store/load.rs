@@ -52,6 +52,8 @@ pub(super) struct Journaled {
     pub(super) slots: Vec<u32>,
     pub(super) chunks: Vec<u32>,
     pub(super) volumes: Vec<u32>,
+    /// The freed slots that may not be zeroed yet, each after the sequence of its journal block.
+    pub(super) vacated: std::collections::VecDeque<(u64, u32)>,
 }
 
 /// A disk's metadata with log and journal replayed over it, in memory.
@@ -205,9 +207,9 @@ pub(super) fn copy_is_intact(
 
 /// Whether each sector is that of the superblock in one of the formats, as a crash leaves it while the format is raised.
 fn is_half_raised(block: &[u8], superblock: Superblock) -> bool {
-    use super::codec::{FORMAT_STAMPS, FORMAT_VERSION};
+    use super::codec::{FORMAT_MERGES, FORMAT_VERSION};
     let all = Vec::from_iter(
-        (FORMAT_VERSION..=FORMAT_STAMPS).map(|format| Superblock { format, ..superblock }.encode()),
+        (FORMAT_VERSION..=FORMAT_MERGES).map(|format| Superblock { format, ..superblock }.encode()),
     );
     (0..BLOCK)
         .step_by(512)

@@ -48,12 +48,15 @@ mod links;
 mod load;
 mod log;
 pub mod loss_mark;
+mod marks;
+mod merge;
 pub mod open;
 mod ops;
 mod overlay;
 mod position;
 mod raise;
 mod read;
+mod read_early;
 mod read_view;
 mod recent;
 mod replay;
@@ -232,6 +235,7 @@ enum Kind {
     Allocate,
     Raise,
     Direct,
+    Early,
 }
 
 #[inline]
@@ -355,7 +359,8 @@ impl Store {
             Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),
             Some(Request::Map(_)) => self.answer_map(i, out),
             Some(Request::Guard { chunk, config }) => self.begin_guard(i, &chunk, config, out),
-            Some(Request::Room) => self.answer_room(i, out),
+            Some(Request::Merge { .. }) => self.begin_merge(i, out),
+            Some(Request::Room | Request::Space) => self.answer_room(i, out),
             Some(Request::Seal | Request::Stamp) => self.begin_seal(i, out),
             Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(i, out),
             Some(Request::DropChunk(_)) => self.begin_drop(i, out),

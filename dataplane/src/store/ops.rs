@@ -16,6 +16,8 @@ use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
 pub(super) const OPS_MAX: usize = 1024;
 /// How many of these are reserved for the freeing of slots.
 pub(super) const FREES_MAX: usize = 32;
+/// Most frees at a time if they zero nothing. They leave half as many operations to requests.
+pub(super) const QUICK_FREES_MAX: usize = 512;
 /// No operation.
 pub(super) const NIL: u32 = u32::MAX;
 
@@ -43,6 +45,27 @@ pub(super) enum Step {
     LastFlush,
     /// A carried write that is answered, and not released.
     Carried,
+}
+
+/// The blocks that a carried change zeroes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Wipe {
+    /// Those of its own slot.
+    pub(super) blocks: BlockMask,
+    /// The slot that it frees, and the blocks of that.
+    pub(super) vacated: Option<(u32, BlockMask)>,
+}
+
+/// The state of a read of data whose record is not in memory yet (`read_early.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Early {
+    No,
+    Reading,
+    /// The record has arrived first.
+    Awaited,
+    /// `found` has the CRC-32U of the blocks of `slot`.
+    Read,
+    Over,
 }
 
 /// One operation.
@@ -78,6 +101,10 @@ pub(super) struct Op {
     pub(super) may_carry: bool,
     /// A carried write: the arena page at which its copy begins.
     pub(super) copy: u32,
+    /// A carried discard or merge: what it does once it is durable.
+    pub(super) wipe: Wipe,
+    /// A read: whether it has fetched its data beside its record.
+    pub(super) early: Early,
     /// A read: the blocks that have CRC-32U.
     pub(super) crc_u: BlockMask,
     pub(super) holes: BlockMask,
@@ -102,6 +129,11 @@ pub(super) struct Op {
 }
 
 impl Op {
+    #[inline]
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self.request, Some(Request::Write { .. }))
+    }
+
     /// Whether both are writes of different epochs. They may not overlap even on different blocks: the record that the later
     /// one changes depends on the record that the earlier one makes, and must be the same on all replicas.
     fn crosses(&self, other: &Op) -> bool {
@@ -210,6 +242,8 @@ impl Ops {
             slot: 0,
             may_carry: false,
             copy: NIL,
+            wipe: Wipe::default(),
+            early: Early::No,
             crc_u: 0,
             holes: 0,
             bad: 0,
@@ -244,7 +278,7 @@ impl Ops {
     /// Allocates an operation for a request. Returns `None` if all are in use.
     #[inline]
     pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<u32> {
-        if self.free.len() <= FREES_MAX - self.frees {
+        if self.free.len() <= FREES_MAX.saturating_sub(self.frees) {
             return None;
         }
         let i = self.free.pop()?;
@@ -254,8 +288,9 @@ impl Ops {
     }
 
     /// Takes an operation for the freeing of an extent.
-    pub(super) fn take_free(&mut self) -> Option<u32> {
-        if self.frees == FREES_MAX {
+    pub(super) fn take_free(&mut self, is_quick: bool) -> Option<u32> {
+        let has_spare = self.frees < QUICK_FREES_MAX && self.free.len() > QUICK_FREES_MAX / 2;
+        if self.frees >= FREES_MAX && !(is_quick && has_spare) {
             return None;
         }
         let i = self.free.pop()?;
@@ -284,7 +319,7 @@ impl Ops {
         op.bad = 0;
         (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
         op.found = Crcs::default();
-        op.cursor = 0;
+        (op.cursor, op.early) = (0, Early::No);
         op.in_doubt = false;
         op.failed = None;
         op.link = NIL;
@@ -356,7 +391,7 @@ impl Ops {
                     if overlaps || op.crosses(other) {
                         return true;
                     }
-                } else if overlaps && op.exclusive && !op.may_carry {
+                } else if op.exclusive && (overlaps && !op.may_carry || !other.is_write()) {
                     self.is_held_up = true;
                     return true;
                 }
@@ -364,6 +399,15 @@ impl Ops {
             at = other.before;
         }
         false
+    }
+
+    /// Whether a carried change of the extent is not released.
+    pub(super) fn is_carrying(&self, place: u32, extent: u16) -> bool {
+        let mut at = self.buckets[bucket(place, extent)].head;
+        while at != NIL && (self[at].copy == NIL || (self[at].place, self[at].extent) != (place, extent)) {
+            at = self[at].after;
+        }
+        at != NIL
     }
 
     /// The last carried write of an operation's extent that came before it; [`NIL`] if there is none.

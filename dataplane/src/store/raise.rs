@@ -1,10 +1,10 @@
-//! Raises the disk's format before its first record above epoch zero, CRC-32U, guard or stamp. An older program would
+//! Raises the disk's format before its first record above epoch zero, CRC-32U, guard, stamp or merge. An older program would
 //! misread such a record, so it has to refuse the disk.
 //!
 //! The copy of the superblock is written and flushed, then the superblock. A crash tears at most one of them. If the
 //! superblock still has the old format, no new record was written, and all begins again.
 
-use super::codec::Superblock;
+use super::codec::{FORMAT_STAMPS, Superblock};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::BLOCK;
@@ -42,6 +42,12 @@ impl Raise {
 }
 
 impl Store {
+    /// Whether the disk has had a stamp, so that no node runs release 0.3 or older. Until then it works as in those releases.
+    #[inline]
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.layout.superblock.format >= FORMAT_STAMPS
+    }
+
     /// Whether the disk has this format or a later one. If not, parks the operation until it has.
     #[inline]
     pub(super) fn has_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) -> bool {

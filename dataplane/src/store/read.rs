@@ -1,6 +1,6 @@
 //! Reading blocks: the record says which blocks have data, and their checksums.
 
-use super::ops::Step;
+use super::ops::{Early, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
@@ -12,6 +12,10 @@ use crate::replica::{ExtentImage, Reply, Request, Status, View};
 impl Store {
     #[inline(never)]
     pub(super) fn begin_read(&mut self, i: u32, out: &mut Vec<Effect>) {
+        if self.ops[i].early == Early::Reading {
+            self.ops[i].early = Early::Awaited;
+            return;
+        }
         let Some(Request::Read { span, ref view, .. }) = self.ops[i].request else {
             unreachable!()
         };
@@ -28,7 +32,7 @@ impl Store {
         if slot != ABSENT {
             let slot = slot & !EMPTY;
             let Some(frame) = self.find_page(i, slot, out) else {
-                return;
+                return self.read_early(i, slot, out);
             };
             let Some(record) = self.extent_record(frame, slot, &span.chunk, span.extent, Version::ZERO)
             else {
@@ -63,6 +67,10 @@ impl Store {
     pub(super) fn read_blocks(&mut self, i: u32, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
         let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
             unreachable!()
+        };
+        let valid = match self.ops[i].early {
+            Early::Read => self.take_early(i, slot, valid),
+            _ => valid,
         };
         let valid = if self.carry.len() > 0 {
             self.read_carried(i, slot, valid)

@@ -39,6 +39,10 @@ impl Store {
             self.shown((place, extent), &view, self.ops[i].epoch, self.ops[i].rest)
         {
             let Some(frame) = self.find_page(i, slot, out) else {
+                let upper = self.tables.chunks[place as usize].uppers.get(extent, epoch);
+                if self.ops[i].epoch == HEAD && upper.is_none_or(|upper| span.mask() & !upper.known == 0) {
+                    self.read_early(i, slot, out);
+                }
                 return;
             };
             let Some(record) = self.extent_record(frame, slot, &span.chunk, extent, epoch) else {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::codec::{ChunkEntry, RECORDS_PER_PAGE, VolumeEntry};
+use super::codec::{ChunkEntry, FORMAT_MERGES, RECORDS_PER_PAGE, VolumeEntry, get_u16};
 use super::entries::{BlockHeader, Entry, LOG_PREVIOUS};
 use super::findings::{Finding, Findings};
 use super::layout::Layout;
@@ -67,16 +67,22 @@ impl Loaded {
     }
 
     /// Applies an entry of the journal.
-    fn apply_journaled(&mut self, entry: &Entry<'_>) -> Option<()> {
+    fn apply_journaled(&mut self, sequence: u64, entry: &Entry<'_>) -> Option<()> {
         let slots = self.layout.superblock.slots;
         match *entry {
             Entry::Record {
-                slot, chunk, extents, ..
+                slot,
+                chunk,
+                extents,
+                bytes,
             } if u64::from(slot) < slots => {
                 self.chunk(chunk)?.extents = extents;
                 self.apply(entry)?;
                 self.journaled.chunks.push(chunk);
                 self.journaled.slots.push(slot);
+                if get_u16(bytes, 0) == 0 && self.layout.superblock.format >= FORMAT_MERGES {
+                    self.journaled.vacated.push_back((sequence, slot));
+                }
             }
             Entry::Chunk { index, .. } => {
                 self.apply(entry)?;
@@ -254,7 +260,10 @@ fn replay_journal(
             break;
         };
         let mut fits = true;
-        if !head.entries(&block, |entry| fits &= loaded.apply_journaled(&entry).is_some()) || !fits {
+        if !head.entries(&block, |entry| {
+            fits &= loaded.apply_journaled(sequence, &entry).is_some()
+        }) || !fits
+        {
             nonsense = true;
             break;
         }
@@ -265,6 +274,8 @@ fn replay_journal(
             block.sequence < head.home && !planted::on(Bug::CarriedReplayedOverNewer)
         };
         while loaded.carried.pop_front_if(is_home).is_some() {}
+        let vacated = &mut loaded.journaled.vacated;
+        while vacated.pop_front_if(|(at, _)| *at < head.home).is_some() {}
     }
     let stopped = sequence;
     let mut highest = stopped;

@@ -137,6 +137,9 @@ pub(super) fn scan(
             chunk.last_writer = chunk.last_writer.max(record.image.version.generation().0);
             if record.epoch != Version::ZERO {
                 let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
+                if record.image.valid | record.image.lost == 0 {
+                    chunk.note_hollow(extent);
+                }
                 chunk.uppers.collect(Upper {
                     epoch,
                     slot,

@@ -11,7 +11,10 @@ use std::ops::Bound;
 use super::changed::Changed;
 use super::codec::{ChunkEntry, ChunkState, VolumeEntry};
 use super::epochs::{Upper, Uppers};
-use crate::ids::{BlockMask, ChunkKey, EXTENTS_PER_CHUNK, Generation, Version, VolumeId};
+use crate::ids::{
+    BlockMask, ChunkKey, EXTENTS_PER_CHUNK, EXTENTS_PER_REGION, Generation, REGIONS_PER_CHUNK, Version,
+    VolumeId,
+};
 use crate::replica::ChunkRef;
 
 /// In a chunk's map: the extent has no slot.
@@ -47,6 +50,10 @@ pub(super) struct Chunk {
     pub(super) empties: u32,
     /// The last dirty mark is written once the journal is complete up to this sequence.
     pub(super) mark_need: u64,
+    /// The number of flushes that had been sent when its last zeros were written.
+    pub(super) zeroed_in: u64,
+    /// Regions that may have a record without data above epoch zero.
+    pub(super) hollow: u64,
     /// The next extent to consider for freeing.
     pub(super) free_cursor: u16,
     /// Writes in flight.
@@ -121,6 +128,24 @@ impl Chunk {
         }
         let newest = self.uppers.up_to(extent, version).last();
         newest.map_or(epoch, |upper| upper.epoch.max(epoch))
+    }
+
+    pub(super) fn note_hollow(&mut self, extent: u16) {
+        self.hollow |= 1 << (usize::from(extent) / EXTENTS_PER_REGION);
+    }
+
+    /// See [`Others::flat`](crate::replica::Others::flat).
+    pub(super) fn flat_regions(&self) -> u64 {
+        let is_flat = |&region: &usize| {
+            let uppers = self.uppers.in_region(region);
+            uppers.is_sorted_by(|a, b| a.extent < b.extent)
+                && uppers.iter().all(|upper| self.slot(upper.extent) == ABSENT)
+        };
+        (0..REGIONS_PER_CHUNK)
+            .filter(is_flat)
+            .fold(0, |flat, region| flat | 1 << region)
+            & self.uppers.regions()
+            & !self.hollow
     }
 
     /// All slots of epoch zero.

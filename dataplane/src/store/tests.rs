@@ -12,6 +12,7 @@ mod lazy;
 mod limits;
 mod log;
 mod loss_mark;
+mod merge;
 mod older;
 mod rot;
 mod stamps;

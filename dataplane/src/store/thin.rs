@@ -18,6 +18,8 @@ use crate::replica::Status;
 
 /// Slots allocated at once: 4 MiB, and whole pages of records.
 const RUN: u32 = 64;
+/// About a minute.
+const FULL_TICKS: u32 = 600;
 /// Token flag that distinguishes zeroing from other data I/O.
 pub(super) const ZEROS: u8 = 1;
 
@@ -29,6 +31,8 @@ pub(super) struct Thin {
     allocations: Vec<Allocation>,
     /// There was no space for a whole run: slots are allocated one by one.
     tight: bool,
+    /// For so many more ticks the file system counts as full.
+    full_ticks: u32,
 }
 
 /// An allocation in flight.
@@ -56,6 +60,7 @@ impl Thin {
             has: vec![0; slots.div_ceil(u64::from(RUN)) as usize],
             allocations: Vec::with_capacity(OPS_MAX),
             tight: false,
+            full_ticks: 0,
         }
     }
 
@@ -78,7 +83,12 @@ impl Thin {
 
     /// Switches back to allocating whole runs.
     pub(super) fn relax(&mut self) {
-        self.tight = false;
+        (self.tight, self.full_ticks) = (false, self.full_ticks.saturating_sub(1));
+    }
+
+    /// Whether an allocation has lately found no space.
+    pub(super) fn is_full(&self) -> bool {
+        self.full_ticks > 0
     }
 
     /// Forgets all waiters: the disk has failed.
@@ -188,7 +198,7 @@ impl Store {
                 self.ops.wake_all(&mut allocation.waiters);
             }
             Some(IoError::NoSpace) if allocation.count > 1 => {
-                thin.tight = true;
+                (thin.tight, thin.full_ticks) = (true, FULL_TICKS);
                 self.ops.wake_all(&mut allocation.waiters);
             }
             Some(IoError::NoSpace) => self.refuse_space(first, allocation.waiters, out),
@@ -214,9 +224,20 @@ impl Store {
         }
         let op = &self.ops[i];
         let slot = self.tables.chunks[op.place as usize].slot_at(op.extent, op.epoch);
-        if let Some(thin) = self.thin.as_mut().filter(|_| slot != ABSENT) {
-            thin.undo(slot & !EMPTY);
+        if slot != ABSENT {
+            self.deallocated(slot & !EMPTY);
         }
+    }
+
+    pub(super) fn deallocated(&mut self, slot: u32) {
+        self.thin.iter_mut().for_each(|thin| thin.undo(slot));
+    }
+
+    /// Whether a slot is known to have space in a thin file.
+    pub(super) fn is_allocated(&self, slot: u32) -> bool {
+        self.thin
+            .as_ref()
+            .is_some_and(|thin| thin.has[(slot / RUN) as usize] >> (slot % RUN) & 1 == 1)
     }
 
     /// The free slots of a window were zeroed, and so deallocated.

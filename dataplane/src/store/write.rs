@@ -7,7 +7,7 @@
 
 use super::codec::{ExtentRecord, FORMAT_EPOCHS, FORMAT_LOG, RECORD, RECORDS_PER_PAGE, Record};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::{NIL, Step};
+use super::ops::{NIL, Step, Wipe};
 use super::tables::{ABSENT, EMPTY};
 use super::thin::ZEROS;
 use super::window::Taken;
@@ -16,7 +16,7 @@ use crate::checksum::Crc;
 use crate::disk::Io;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{ChunkRef, Cover, ExtentImage, Request, Status, copy_crcs};
+use crate::replica::{ChunkRef, Cover, ExtentImage, Reply, Request, Status, copy_crcs};
 
 /// The outcome of a step that may have to wait.
 pub(super) enum Found<T> {
@@ -119,6 +119,13 @@ impl Store {
             Cover::Base | Cover::Stripe => true,
             Cover::Nothing => false,
         };
+        if self.is_upgraded() && self.alive(place, &span.chunk) {
+            if !create && chunk.slot_at(span.extent, epoch) == ABSENT {
+                return self.end(i, Reply::Durable, out);
+            }
+            // It has waited for all earlier changes of the extent by now.
+            self.ops[i].may_carry = span.mask() == BlockMask::MAX && !self.needs_record(place, span.extent);
+        }
         self.ops[i].epoch = epoch;
         let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, create, out) else {
             return;
@@ -127,6 +134,7 @@ impl Store {
         let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
+        let is_carried = self.ops[i].may_carry && self.would_wait(i, slot, &record);
         if epoch != Version::ZERO {
             if cover == Cover::Nothing {
                 // A write of other blocks may have made the record on some replicas only. The result must not depend on that.
@@ -134,13 +142,14 @@ impl Store {
             }
             if mask == 0 {
                 self.undo_slot(i, frame, slot);
-                return self.end(i, crate::replica::Reply::Done, out);
+                return self.end(i, Reply::Done, out);
             }
-            if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
+            if !is_carried && !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
                 return;
             }
             self.note_above(i, slot, &mut record);
         }
+        let blocks = self.blocks_to_empty(&record.image);
         let image = &mut record.image;
         image.version = image.version.max(version);
         image.valid &= !mask;
@@ -148,10 +157,37 @@ impl Store {
         image.zero |= mask;
         image.crcs[usize::from(span.first)..usize::from(span.first + span.count)].fill(0);
         image.crc_u &= !mask;
+        if is_carried {
+            let Some(at) = self.room_to_carry(i, 0, out) else {
+                return;
+            };
+            self.counters.zeroes += 1;
+            self.journal_mark(place, 1 << (usize::from(span.extent) / EXTENTS_PER_REGION));
+            record.first = 0;
+            let need = self.change_record(i, frame, slot, Record::Extent(record));
+            self.ops[i].wipe = Wipe {
+                blocks,
+                vacated: None,
+            };
+            return self.enqueue(i, slot, need, (at, 0));
+        }
+        let (first, count) = match self.thin.is_some() && self.is_upgraded() && image.valid | image.lost == 0
+        {
+            true => (0, BlockMask::BITS as u8),
+            false => (span.first, span.count),
+        };
         self.counters.zeroes += 1;
         self.change_record(i, frame, slot, Record::Extent(record));
         self.wait_journal(i);
-        self.zero_data(i, slot, span.first, span.count, out);
+        self.zero_data(i, slot, first, count, out);
+    }
+
+    /// The blocks to zero so that the slot of a record outside of doubt is empty. A thin file gets back only the space of whole slots.
+    pub(super) fn blocks_to_empty(&self, image: &ExtentImage) -> BlockMask {
+        match self.thin {
+            Some(_) => BlockMask::MAX,
+            None => image.valid | image.lost,
+        }
     }
 
     /// Whether a write in place would wait: for its dirty mark, for carried writes, or for the marks of first writes.
@@ -192,7 +228,7 @@ impl Store {
         let mut slot = self.tables.chunks[place as usize].slot_at(extent, epoch);
         if slot == ABSENT {
             if !create {
-                self.end(i, crate::replica::Reply::Done, out);
+                self.end(i, Reply::Done, out);
                 return Found::Later;
             }
             if epoch != Version::ZERO && !self.has_format(i, FORMAT_EPOCHS, out) {
@@ -226,16 +262,13 @@ impl Store {
         if self.thin.is_some() && (data || self.windows.is_taken(slot)) && !self.has_space(i, slot, out) {
             return Found::Later;
         }
-        let state = &mut self.tables.chunks[place as usize];
-        if !self.ops[i].writing {
-            self.ops[i].writing = true;
-            state.writers += 1;
-            state.writes += 1;
-            state.newest = state.newest.max(version);
-        }
-        let region = 1u64 << (usize::from(extent) / EXTENTS_PER_REGION);
-        if state.marked & region == 0 && !self.ops[i].may_carry && !planted::on(Bug::SkipDirtyMark) {
-            self.mark_region(i, place, region, out);
+        self.count_writer(i, version);
+        let region = usize::from(extent) / EXTENTS_PER_REGION;
+        if self.tables.chunks[place as usize].marked >> region & 1 == 0
+            && !self.ops[i].may_carry
+            && !planted::on(Bug::SkipDirtyMark)
+            && !self.mark_region(i, region, out)
+        {
             return Found::Later;
         }
         if epoch != Version::ZERO && self.windows.is_taken(slot) && !self.link(i, chunk, epoch, out) {
@@ -249,28 +282,6 @@ impl Store {
             return Found::Later;
         }
         Found::Here((slot, frame))
-    }
-
-    /// Marks a region dirty and parks the operation until that is durable.
-    #[cold]
-    fn mark_region(&mut self, i: u32, place: u32, region: u64, out: &mut Vec<Effect>) {
-        if self.tables.chunks[place as usize].entry.dirty & region == 0 && !self.make_room(ENTRY_MAX, out) {
-            return self.ops.await_journal(i);
-        }
-        self.journal_mark(place, region);
-        let need = self.tables.chunks[place as usize].mark_need;
-        self.wait_flush(i, need, Step::Begin);
-    }
-
-    /// Journals the dirty mark of a region, unless it has one. The caller has made room.
-    pub(super) fn journal_mark(&mut self, place: u32, region: u64) {
-        let entry = &mut self.tables.chunks[place as usize].entry;
-        if entry.dirty & region == 0 {
-            entry.dirty |= region;
-            self.tables.watch(place);
-            self.tables.chunks[place as usize].mark_need = self.journal_chunk(place);
-            self.counters.marks += 1;
-        }
     }
 
     /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
@@ -360,6 +371,9 @@ impl Store {
             Record::Extent(r) => (r.epoch, r.image.known(), r.image.valid | r.image.lost == 0),
             Record::Free | Record::Quarantined => (self.ops[i].epoch, 0, false),
         };
+        if empty && epoch != Version::ZERO {
+            chunk.note_hollow(extent);
+        }
         // Above epoch zero, zeros hide older data, so their record stays.
         let was_empty = epoch == Version::ZERO && chunk.slot(extent) & EMPTY != 0;
         let empty = epoch == Version::ZERO && empty;

@@ -546,7 +546,7 @@ impl Client {
             (Request::Seal, Kind::Sealed) | (Request::Digest { .. }, Kind::DigestReply) => true,
             (Request::Read { .. } | Request::Seal | Request::Digest { .. }, _) => false,
             (Request::Map(_), kind) => kind == Kind::MapReply,
-            (Request::Room, kind) => kind == Kind::RoomReply,
+            (Request::Room | Request::Space, kind) => kind == Kind::RoomReply,
             (_, kind) => kind == Kind::Done,
         };
         self.coming = Some(place);

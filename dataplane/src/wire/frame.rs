@@ -25,7 +25,7 @@ use super::handshake::SessionKey;
 /// Bytes of a header.
 pub const HEAD: usize = 64;
 /// Maximum length of `meta` in bytes, except in digest and seal replies.
-pub const META_MAX: usize = IMAGE + INSTALL_EPOCH + 2;
+pub const META_MAX: usize = MERGE;
 /// Maximum number of replicas in a seal reply: as many as the largest disk can hold.
 pub const SEALED_MAX: usize = 1 << 23;
 /// Longest frame without its header, bytes.
@@ -41,6 +41,8 @@ pub(super) const DIGEST: usize = EXTENTS_PER_REGION * DIGEST_EXTENT;
 pub(super) const NOTICE: usize = 48;
 /// Bytes of an image, with the mask of blocks that come with it.
 pub(super) const IMAGE: usize = 80;
+/// Bytes of a merge: an image, two epochs, and the mask of CRC-32U.
+pub(super) const MERGE: usize = IMAGE + 18;
 
 /// The flag of a write, install or digest with CRC-32U. The `meta` of the last two ends with a mask for each image.
 pub(super) const CRC_U: u16 = 16;
@@ -89,6 +91,8 @@ pub enum Kind {
     Room = 15,
     /// [`Request::Stamp`](crate::replica::Request::Stamp)
     Stamp = 16,
+    /// [`Request::Merge`](crate::replica::Request::Merge)
+    Merge = 17,
     /// [`Reply::Done`](crate::replica::Reply::Done)
     Done = 32,
     /// [`Reply::Sealed`](crate::replica::Reply::Sealed)
@@ -114,7 +118,7 @@ pub enum Kind {
 impl Kind {
     fn from_code(code: u8) -> Option<Self> {
         use Kind::*;
-        const ALL: [Kind; 26] = [
+        const ALL: [Kind; 27] = [
             Seal,
             CreateChunk,
             DropChunk,
@@ -139,6 +143,7 @@ impl Kind {
             Guard,
             Room,
             Stamp,
+            Merge,
             MapReply,
             RoomReply,
         ];
@@ -364,6 +369,7 @@ impl Head {
                 layout(0, 0)
             }
             Kind::Install => layout(IMAGE, u16_at(&self.place, 14)),
+            Kind::Merge => layout(MERGE, u16_at(&self.place, 14)),
             Kind::ReadReply => {
                 let present = u16_at(&self.place, 6);
                 if spanned()? < BLOCKS_PER_EXTENT && present >> count != 0 {

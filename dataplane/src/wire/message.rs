@@ -4,8 +4,8 @@
 //! never reach a replica.
 
 use super::frame::{
-    CRC_U, DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, META_MAX, NOTICE,
-    READ_EPOCHS, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
+    CRC_U, DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, MERGE, META_MAX,
+    NOTICE, READ_EPOCHS, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
 };
 use crate::checksum::Crc;
 use crate::history::{Branch, Epochs};
@@ -45,7 +45,8 @@ pub fn encode_request(
         Request::GiveUp { .. } => Kind::GiveUp,
         Request::Map(_) => Kind::Map,
         Request::Guard { .. } => Kind::Guard,
-        Request::Room => Kind::Room,
+        Request::Room | Request::Space => Kind::Room,
+        Request::Merge { .. } => Kind::Merge,
         Request::Stamp => Kind::Stamp,
     };
     let mut head = Head::new(kind);
@@ -53,6 +54,29 @@ pub fn encode_request(
     let (mut len, mut data) = (0, (Payload::NONE, 0));
     let chunk = match request {
         Request::Seal | Request::Flush | Request::Confirm | Request::Room | Request::Stamp => None,
+        Request::Space => {
+            head.flags = 1;
+            None
+        }
+        Request::Merge {
+            chunk,
+            extent,
+            epoch,
+            older,
+            image,
+            write,
+            data: payload,
+        } => {
+            head.put_chunk(chunk);
+            put(&mut head.place, 12, &extent.to_le_bytes());
+            put(&mut head.place, 14, &write.to_le_bytes());
+            put_image(meta, image);
+            put(meta, IMAGE, &epoch.0.to_le_bytes());
+            put(meta, IMAGE + 8, &older.0.to_le_bytes());
+            put(meta, IMAGE + 16, &image.crc_u.to_le_bytes());
+            (len, data) = (MERGE, (*payload, *write));
+            Some(chunk)
+        }
         Request::Map(chunk) => {
             head.put_chunk(chunk);
             Some(chunk)
@@ -232,6 +256,19 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
             chunk,
             config: u32_at(&head.place, 12),
         },
+        Kind::Merge => Request::Merge {
+            chunk,
+            extent: head.extent()?,
+            epoch: Version(u64_at(meta, IMAGE)),
+            older: Version(u64_at(meta, IMAGE + 8)),
+            image: ExtentImage {
+                crc_u: u16_at(meta, IMAGE + 16),
+                ..image_at(meta)
+            },
+            write: layout.data,
+            data,
+        },
+        Kind::Room if head.flags == 1 => Request::Space,
         Kind::Room => Request::Room,
         Kind::Stamp => Request::Stamp,
         Kind::Digest => Request::Digest {
@@ -350,7 +387,9 @@ pub fn encode_reply(
                 }
                 meta.extend_from_slice(&extent.unreadable.to_le_bytes());
             }
-            if *others != Others::default() || extents.iter().any(|extent| extent.first != 0) {
+            put(&mut head.place, 0, &others.flat.to_le_bytes());
+            head.place[8] = others.merge_max;
+            if others.next.0 | others.regions != 0 || extents.iter().any(|extent| extent.first != 0) {
                 head.flags |= EPOCHS;
                 meta.extend_from_slice(&others.next.0.to_le_bytes());
                 meta.extend_from_slice(&others.regions.to_le_bytes());
@@ -446,6 +485,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 extent.unreadable = u16_at(bytes, DIGEST_EXTENT - 2);
             }
             let mut others = Others::default();
+            (others.flat, others.merge_max) = (u64_at(&head.place, 0), head.place[8]);
             if head.flags & EPOCHS != 0 {
                 (others.next, others.regions) = (Version(u64_at(meta, DIGEST)), u64_at(meta, DIGEST + 8));
                 for (n, extent) in extents.iter_mut().enumerate() {

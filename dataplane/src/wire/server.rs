@@ -306,8 +306,8 @@ impl Server {
         let n = usize::from(self.coming.expect("a header should precede the data"));
         let (kind, expected) = match &self.slots[n].request {
             Request::Write { span, crcs, crc, .. } => (*crc, crcs[usize::from(span.first + block)]),
-            Request::Install { image, .. } => image.sum(block.into()),
-            _ => unreachable!("only writes and installs carry data"),
+            Request::Install { image, .. } | Request::Merge { image, .. } => image.sum(block.into()),
+            _ => unreachable!("only writes, installs and merges carry data"),
         };
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT + usize::from(block));
         let mut crc = [0];

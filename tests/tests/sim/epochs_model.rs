@@ -1,5 +1,5 @@
 //! A model of one extent on one disk, with writes, snapshots and their deletion. It checks the order of device writes that
-//! rules 4 and 20 of `docs/formats/disk.md` prescribe.
+//! rules 4, 20 and 35 of `docs/formats/disk.md` prescribe.
 //!
 //! Every script of [`OPS_MAX`] operations is played. After each device write the power is lost in every possible way: the
 //! journal keeps any prefix of its unflushed entries, and each sector any of its unflushed values. The extent has two blocks of
@@ -20,6 +20,8 @@ enum Bug {
     MergeUnordered,
     RemoveBeforeFlush,
     SnapshotBeforeFlush,
+    HomeBeforeFlush,
+    ReleaseBeforeFlush,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,17 +32,56 @@ enum Op {
     /// Deletes the oldest or the newest snapshot, and sweeps.
     Delete {
         oldest: bool,
+        in_place: bool,
     },
 }
 
 /// For each valid block its checksum, and whether it is marked as a first write.
 type Record = [Option<(Block, bool)>; BLOCKS];
 
-/// Each epoch has a slot of its own.
+/// One block of the journal.
+#[derive(Clone, Copy)]
+enum Entry {
+    Record(usize, Record),
+    /// The older and the newer epoch, and the merged record. It carries the blocks of the newer.
+    Merge(usize, usize, Record),
+    /// Any block after the release of a merge.
+    Home,
+}
+
+/// Each epoch begins in the slot with its number.
 #[derive(Clone, Copy, Default)]
 struct Disk {
     records: [Record; EPOCHS],
     slots: [[Block; BLOCKS]; EPOCHS],
+    moved_to: [Option<usize>; EPOCHS],
+    /// The slot and the blocks that an opening writes.
+    carried: (usize, Record),
+}
+
+impl Disk {
+    fn slot(&self, epoch: usize) -> usize {
+        self.moved_to[epoch].unwrap_or(epoch)
+    }
+
+    fn data(&self, epoch: usize, block: usize) -> Block {
+        let slot = self.slot(epoch);
+        self.carried.1[block]
+            .filter(|_| self.carried.0 == slot)
+            .map_or(self.slots[slot][block], |(data, _)| data)
+    }
+
+    fn apply(&mut self, entry: Entry) {
+        match entry {
+            Entry::Record(epoch, record) => self.records[epoch] = record,
+            Entry::Merge(old, new, record) => {
+                (self.moved_to[new], self.carried) =
+                    (Some(self.slot(old)), (self.slot(old), self.records[new]));
+                (self.records[old], self.records[new]) = (Record::default(), record);
+            }
+            Entry::Home => self.carried = Default::default(),
+        }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -49,8 +90,8 @@ struct Model {
     script: Vec<Op>,
     live: Disk,
     durable: Disk,
-    /// Unflushed journal entries, and unflushed sectors by epoch, block and sector.
-    journal: Vec<(usize, Record)>,
+    /// Unflushed journal entries, and unflushed sectors by slot, block and sector.
+    journal: Vec<Entry>,
     cache: Vec<([usize; 3], u8)>,
     epoch: usize,
     /// The last epoch that each snapshot shows, and its content.
@@ -68,7 +109,7 @@ impl Model {
             let Some((sum, is_first)) = disk.records[epoch][block] else {
                 continue;
             };
-            let data = disk.slots[epoch][block];
+            let data = disk.data(epoch, block);
             if data != sum && self.snapshots.iter().any(|&(last, _)| epoch <= last) {
                 return None;
             }
@@ -96,27 +137,35 @@ impl Model {
 
     /// Checks all disks that a power loss can leave, with the cached sectors from `next` on undecided.
     fn lose_power(&self, mut disk: Disk, next: usize) -> Checked {
-        if let Some(&([epoch, block, sector], value)) = self.cache.get(next) {
+        if let Some(&([slot, block, sector], value)) = self.cache.get(next) {
             self.lose_power(disk, next + 1)?;
-            disk.slots[epoch][block][sector] = value;
+            disk.slots[slot][block][sector] = value;
             return self.lose_power(disk, next + 1);
         }
         self.check(&disk)?;
-        self.journal.iter().try_for_each(|&(epoch, record)| {
-            disk.records[epoch] = record;
+        self.journal.iter().try_for_each(|&entry| {
+            disk.apply(entry);
             self.check(&disk)
         })
     }
 
+    fn put(&mut self, entry: Entry) {
+        self.live.apply(entry);
+        self.journal.push(entry);
+    }
+
     fn put_record(&mut self, epoch: usize, record: Record) {
-        self.live.records[epoch] = record;
-        self.journal.push((epoch, record));
+        self.put(Entry::Record(epoch, record));
     }
 
     fn put_data(&mut self, epoch: usize, block: usize, data: Block) {
-        self.live.slots[epoch][block] = data;
+        self.put_in_slot(self.live.slot(epoch), block, data);
+    }
+
+    fn put_in_slot(&mut self, slot: usize, block: usize, data: Block) {
+        self.live.slots[slot][block] = data;
         self.cache
-            .extend((0..SECTORS).map(|sector| ([epoch, block, sector], data[sector])));
+            .extend((0..SECTORS).map(|sector| ([slot, block, sector], data[sector])));
     }
 
     /// The states before a flush include all states since the last one, so only they are checked.
@@ -155,13 +204,37 @@ impl Model {
         Ok(())
     }
 
+    fn merge_in_place(&mut self, old: usize, new: usize) -> Checked {
+        let (older, newer, vacated) = (
+            self.live.records[old],
+            self.live.records[new],
+            self.live.slot(new),
+        );
+        let merged = std::array::from_fn(|block| newer[block].or(older[block]).map(|(sum, _)| (sum, false)));
+        self.put(Entry::Merge(old, new, merged));
+        self.flush_unless(Some(Bug::HomeBeforeFlush))?;
+        for (block, entry) in newer.into_iter().enumerate() {
+            if let Some((data, _)) = entry {
+                self.put_data(new, block, data);
+                self.put_in_slot(vacated, block, Block::default());
+            }
+        }
+        self.flush_unless(Some(Bug::ReleaseBeforeFlush))?;
+        self.put(Entry::Home);
+        Ok(())
+    }
+
     /// Merges each record into the next newer one, if no snapshot lies between them.
-    fn sweep(&mut self) -> Checked {
+    fn sweep(&mut self, in_place: bool) -> Checked {
         let epochs: Vec<_> = (0..EPOCHS)
             .filter(|&epoch| self.live.records[epoch] != Record::default())
             .collect();
         for (&old, &new) in epochs.iter().zip(epochs.iter().skip(1)) {
             if self.snapshots.iter().any(|(last, _)| (old..new).contains(last)) {
+                continue;
+            }
+            if in_place {
+                self.merge_in_place(old, new)?;
                 continue;
             }
             let mut record = self.live.records[new];
@@ -192,10 +265,10 @@ impl Model {
                 self.snapshots.push((self.epoch, content));
                 self.epoch += 1;
             }
-            Op::Delete { oldest } => {
+            Op::Delete { oldest, in_place } => {
                 self.snapshots
                     .remove(if oldest { 0 } else { self.snapshots.len() - 1 });
-                self.sweep()?;
+                self.sweep(in_place)?;
             }
         }
         self.lose_power(self.durable, 0)
@@ -207,11 +280,25 @@ impl Model {
             Op::Write(1),
             Op::Flush,
             Op::Take,
-            Op::Delete { oldest: true },
-            Op::Delete { oldest: false },
+            Op::Delete {
+                oldest: true,
+                in_place: true,
+            },
+            Op::Delete {
+                oldest: true,
+                in_place: false,
+            },
+            Op::Delete {
+                oldest: false,
+                in_place: true,
+            },
+            Op::Delete {
+                oldest: false,
+                in_place: false,
+            },
         ];
         let count = if self.script.len() < OPS_MAX {
-            4 + self.snapshots.len().min(2)
+            4 + 2 * self.snapshots.len().min(2)
         } else {
             0
         };
@@ -247,6 +334,8 @@ fn each_rule_is_needed() {
         MergeUnordered,
         RemoveBeforeFlush,
         SnapshotBeforeFlush,
+        HomeBeforeFlush,
+        ReleaseBeforeFlush,
     ] {
         assert!(explore(Some(bug)).is_err(), "{bug:?} is not found");
     }

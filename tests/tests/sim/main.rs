@@ -19,3 +19,4 @@ mod node_planted;
 mod node_restored;
 mod node_snapshots;
 mod salvage;
+mod upkeep;

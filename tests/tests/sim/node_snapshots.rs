@@ -37,6 +37,7 @@ const PROBES: &[&str] = &[
     "door opened by itself",
     "door stayed closed",
     "guest moved to a clone",
+    "merge in place",
     "snapshot deleted",
     "snapshot restored",
     "snapshot taken",

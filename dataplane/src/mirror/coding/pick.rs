@@ -68,11 +68,6 @@ impl Mirror {
         }
     }
 
-    /// Whether zeros in a chunk may hide the data of a base.
-    pub(super) fn has_base_at(&self, c: u32) -> bool {
-        self.config.history.has_base && self.bases.first().is_none_or(|base| c < base.shown)
-    }
-
     /// The group of a chunk, if the chunk can be visited. That needs all its copies and all its columns, or k to lift it.
     pub(super) fn visitable(&self, c: u32) -> Option<Group> {
         let columns = &self.config.code.columns;

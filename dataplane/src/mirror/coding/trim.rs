@@ -71,8 +71,15 @@ impl Mirror {
     /// Decides about the discard of a whole extent in a row with stripes.
     pub(super) fn plan_trim(&mut self, p: u32, group: Group, out: &mut Vec<Effect>) -> Trim {
         let (c, region) = self.pieces[p].place();
-        if !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() || self.has_base_at(c) {
+        if self.has_base_at(c) {
             return Trim::Skip;
+        }
+        if !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() {
+            return if self.pieces[p].hides && self.can_mend(group) {
+                Trim::Paced
+            } else {
+                Trim::Skip
+            };
         }
         if !self.can_mend(group) {
             let is_there = |disk: &_| self.disks[usize::from(self.disks.known(*disk))].sealed;

@@ -158,12 +158,17 @@ impl Mirror {
             .all(|(_, home)| self.has_room(home.disk))
     }
 
-    pub(super) fn ask_for_room(&mut self, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn ask_for_room(&mut self, out: &mut Vec<Effect>) {
         (self.coding.written, self.coding.is_room_outdated) = (0, false);
         for d in 0..self.disks.len() {
             if self.disks[d].sealed && !std::mem::replace(&mut self.disks[d].room.is_asked, true) {
                 self.disks[d].room.trimmed = self.covers_in_flight(d);
-                self.send(d as u16, 0, Purpose::Room, Request::Room, out);
+                let request = if self.coding.is_on {
+                    Request::Room
+                } else {
+                    Request::Space
+                };
+                self.send(d as u16, 0, Purpose::Room, request, out);
             }
         }
     }
@@ -184,6 +189,7 @@ impl Mirror {
             slots: u64::from(slots).saturating_sub(reserve.by_data).max(1),
             // Other volumes may trim at the same time.
             for_trims: spare.min((spare / 8).max(EXTENTS_PER_REGION as u64)),
+            for_discards: free.saturating_sub(reserve.by_data + u64::from(slots) * (100 - FULL) / 100) / 8,
             trimmed: 0,
             known_until: self.now + ROOM_MS,
             records,

@@ -483,7 +483,7 @@ impl Records {
                 records: 1,
                 in_doubt: 0,
             },
-            Request::Room => Reply::Room {
+            Request::Room | Request::Space => Reply::Room {
                 free: 1000,
                 slots: 1000,
                 records: [0; 3],
@@ -500,7 +500,7 @@ impl Records {
                     .filter(|at| (at.0, at.1) == (disk, chunk.key) && at.2 < epoch);
                 let others = crate::replica::Others {
                     next: lower.map(|at| at.2).max().unwrap_or_default(),
-                    regions: 0,
+                    ..Default::default()
                 };
                 let digest = |extent| crate::replica::ExtentDigest {
                     image: image(chunk.key, epoch, extent as u16),

@@ -588,11 +588,11 @@ fn open_and_format_refuse_unsuitable_disks() {
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     assert_eq!(open(&mut disk), Ok(()));
     let mut newer = disk.live[..BLOCK].to_vec();
-    newer[8] = 6;
+    newer[8] = 7;
     let sum = blake3::hash(&newer[..BLOCK - 32]);
     newer[BLOCK - 32..].copy_from_slice(sum.as_bytes());
     disk.live[..BLOCK].copy_from_slice(&newer);
-    assert_eq!(open(&mut disk), Err(OpenError::Newer(6)));
+    assert_eq!(open(&mut disk), Err(OpenError::Newer(7)));
     assert_eq!(format(&mut disk, false), Err(FormatError::Formatted));
     disk.live[100] ^= 1;
     disk.live[layout.copy as usize + 100] ^= 1;

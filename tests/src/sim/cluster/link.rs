@@ -113,15 +113,19 @@ fn request_data(request: &Request) -> (Option<Payload>, usize, u16) {
             usize::from(span.count),
             ((1u32 << span.count) - 1) as u16,
         ),
-        Request::Install { write, data, .. } => (Some(*data), 16, *write),
+        Request::Install { write, data, .. } | Request::Merge { write, data, .. } => {
+            (Some(*data), 16, *write)
+        }
         Request::Read { span, data, .. } => (Some(*data), usize::from(span.count), 0),
         _ => (None, 0, 0),
     }
 }
 
 fn with_memory(mut request: Request, memory: Payload) -> Request {
-    if let Request::Write { data, .. } | Request::Read { data, .. } | Request::Install { data, .. } =
-        &mut request
+    if let Request::Write { data, .. }
+    | Request::Read { data, .. }
+    | Request::Install { data, .. }
+    | Request::Merge { data, .. } = &mut request
     {
         *data = memory;
     }

@@ -110,6 +110,18 @@ fn brief_plain(request: &Request) -> String {
             "Install c{} e{extent} v{:x} valid={:x} zero={:x} lost={:x} write={write:x}",
             chunk.key.chunk, image.version.0, image.valid, image.zero, image.lost
         ),
+        Request::Merge {
+            chunk,
+            extent,
+            epoch,
+            older,
+            image,
+            write,
+            ..
+        } => format!(
+            "Merge c{} e{extent} v{:x} valid={:x} write={write:x} of {:x} and {:x}",
+            chunk.key.chunk, image.version.0, image.valid, epoch.0, older.0
+        ),
         other => format!("{other:?}"),
     }
 }

@@ -80,6 +80,7 @@ pub(super) struct Counts {
     pub(super) reads: u64,
     pub(super) writes: u64,
     pub(super) blocks: u64,
+    pub(super) zeroed: u64,
     pub(super) flushes: u64,
 }
 
@@ -149,6 +150,11 @@ impl Device {
                     self.cached.retain(|&end| end != offset);
                     self.cached.push(offset + u64::from(len));
                 }
+                kind.write + further(len)
+            }
+            Io::WriteZeroes { len, .. } => {
+                self.counts.writes += 1;
+                self.counts.zeroed += u64::from(len) / BLOCK as u64;
                 kind.write + further(len)
             }
             Io::Flush => {

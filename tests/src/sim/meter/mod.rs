@@ -4,6 +4,7 @@
 //! each region, a small disk meets clean regions as often as one that is 16 times as large.
 
 mod device;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +21,14 @@ use unibody_dataplane::ids::{
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, OpKind, RequestId};
 use unibody_dataplane::placement::Placement;
+use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::{self, FormatOptions, OpenOptions, Store, Tag};
 
 use crate::sim::common::random::Random;
 
 const DISK: DiskUuid = DiskUuid(1);
+/// The pages of the largest request.
+const PAGES: usize = 256;
 const TICK_US: u64 = 100_000;
 
 /// What a guest does with each block that it picks.
@@ -36,6 +40,8 @@ pub struct Load {
     pub depth: u32,
     /// The pause after each block, in microseconds.
     pub pause: u64,
+    /// The length of each request.
+    pub bytes: u64,
 }
 
 impl Load {
@@ -44,6 +50,7 @@ impl Load {
         steps: &[OpKind::Read],
         depth: 1,
         pause: 0,
+        bytes: BLOCK as u64,
     };
     /// Writes at depth 1.
     pub const WRITE: Load = Load {
@@ -83,6 +90,8 @@ pub struct Cost {
     pub writes: f64,
     /// Blocks written.
     pub blocks: f64,
+    /// Blocks zeroed.
+    pub zeroed: f64,
     /// Device flushes.
     pub flushes: f64,
     /// The latency in microseconds.
@@ -163,7 +172,7 @@ impl Meter {
             chunks: new_chunks(places * spacing),
             history: Arc::default(),
             code: Default::default(),
-            stamp: Default::default(),
+            stamp: Stamp { config: 1, digest: 3 },
             salvage: None,
         };
         let mut meter = Meter {
@@ -173,7 +182,7 @@ impl Meter {
             config,
             places,
             spacing,
-            memory: Arena::new(2).expect("two pages should be allocated"),
+            memory: Arena::new(2 * PAGES).expect("the pages should be allocated"),
             random: Random::new(1),
             now: 0,
             events: BTreeMap::new(),
@@ -203,13 +212,18 @@ impl Meter {
         self.store.set_write_through(!kind.has_cache());
         (self.device.counts, self.messages) = Default::default();
         let (places, mut left) = (self.places, 0..count);
-        let (total, longest) = self.drive(load, |random| left.next().map(|_| random.below(places)));
+        let latencies = self.drive(load, |random| left.next().map(|_| random.below(places)));
+        self.cost(count, latencies)
+    }
+
+    fn cost(&self, count: u64, (total, longest): (u64, u64)) -> Cost {
         let (counts, each) = (self.device.counts, |total: u64| total as f64 / count as f64);
         Cost {
             messages: each(self.messages),
             reads: each(counts.reads),
             writes: each(counts.writes),
             blocks: each(counts.blocks),
+            zeroed: each(counts.zeroed),
             flushes: each(counts.flushes),
             mean: each(total),
             longest,
@@ -284,7 +298,7 @@ impl Meter {
         let mut ops = vec![(0, 0, 0); load.depth as usize];
         (0..load.depth).for_each(|op| self.at(self.now, Event::Begin(op)));
         let (mut running, mut total, mut longest) = (load.depth, 0, 0);
-        let crcs = [Crc::U.of(&[0; BLOCK])];
+        let crcs = [Crc::U.of(&[0; BLOCK]); PAGES];
         while running > 0 {
             let ((now, _), event) = self.events.pop_first().expect("there is always a tick");
             self.now = now;
@@ -311,12 +325,12 @@ impl Meter {
                     *step += 1;
                     let (at, data) = (
                         *place * self.spacing,
-                        self.memory.payload(usize::from(kind == OpKind::Read)),
+                        self.memory.payload(PAGES * usize::from(kind == OpKind::Read)),
                     );
                     let (at, len) = if kind == OpKind::Flush {
                         (0, 0)
                     } else {
-                        (at, BLOCK as u64)
+                        (at, load.bytes)
                     };
                     self.mirror
                         .submit(OpId(op), kind, at, len, data, &crcs, &mut self.of_mirror);
@@ -384,16 +398,18 @@ impl Meter {
     }
 
     fn commit(&mut self, change: Change) {
-        let Change::MarkInSync {
-            chunks, boot, power, ..
-        } = change
-        else {
-            unreachable!("without faults, an owner does not propose {change:?}")
-        };
+        match change {
+            Change::MarkInSync {
+                chunks, boot, power, ..
+            } => {
+                self.config
+                    .chunks
+                    .change(chunks, |_, slots| (slots[0].boot, slots[0].power) = (boot, power));
+            }
+            Change::Swept { .. } => Arc::make_mut(&mut self.config.history).unswept = None,
+            other => unreachable!("without faults, an owner does not propose {other:?}"),
+        }
         self.config.config += 1;
-        self.config
-            .chunks
-            .change(chunks, |_, slots| (slots[0].boot, slots[0].power) = (boot, power));
         self.mirror
             .decided(Outcome::Committed(self.config.clone()), &mut self.of_mirror);
     }

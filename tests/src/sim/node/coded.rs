@@ -105,6 +105,10 @@ impl World {
     /// after the build would repair that column so soon that hardly any read notices.
     pub(super) fn watch_coding(&mut self, request: &Request) -> Checked {
         match request {
+            Request::Merge { .. } => {
+                self.count("merge in place");
+                self.aim_fault(100);
+            }
             Request::Guard { .. } => self.aim_fault(20),
             Request::Install { chunk, image, .. } if self.profile.code.is_some() => {
                 self.aim_fault(150);

@@ -90,6 +90,20 @@ fn requests_with_epochs_are_frozen() {
         data,
     };
     assert_eq!(encoded(install, IMAGE), (9, vec![2, 1, 0, 0, 0, 0, 0, 0, 6]));
+    let merge = Request::Merge {
+        chunk,
+        extent: 1,
+        epoch,
+        older: Version(7),
+        image: ExtentImage { crc_u: 5, ..image },
+        write: 0,
+        data,
+    };
+    assert_eq!(
+        encoded(merge, IMAGE),
+        (0, vec![2, 1, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 5])
+    );
+    assert_eq!(encoded(Request::Space, 0), (1, vec![]));
     assert_eq!(encoded(Request::CreateInDoubt(chunk), 0), (1, vec![]));
     let epochs = Epochs::new(
         version,
@@ -142,6 +156,8 @@ fn answers_with_epochs_are_frozen() {
     let others = Others {
         next: Version(1),
         regions: 2,
+        flat: 4,
+        merge_max: 5,
     };
     let digest = Reply::Digest {
         in_doubt: true,
@@ -155,5 +171,6 @@ fn answers_with_epochs_are_frozen() {
         (head.flags, meta.len(), [0, 8, 18].map(|at| meta[DIGEST + at])),
         (9, DIGEST + 48, [1, 2, 3])
     );
+    assert_eq!((head.place[0], head.place[8]), (4, 5));
     assert_eq!(decode_reply(&head, &meta, VolumeId(7)), Ok(digest));
 }

@@ -1,0 +1,50 @@
+//! Discards of data that a snapshot holds. A record of zeros hides that data, and both go when the snapshot does (`sweep`).
+//!
+//! The record takes a slot until then. A disk that refused it would lose its replica, and one that left it out would differ from the
+//! others. So the owner decides, by the room that the disks have told it.
+
+use super::chunk::slots;
+use super::{Effect, Mirror, OpKind};
+use crate::ids::{BLOCKS_PER_EXTENT, Version};
+
+/// A discard waits for the disks to tell their room at most for so long.
+const WAIT_MS: u64 = 5_000;
+
+impl Mirror {
+    /// Decides whether a piece of zeros is a discard that hides older data. Returns false if it was requeued.
+    #[inline(never)]
+    pub(super) fn admit_zeros(&mut self, p: u32, out: &mut Vec<Effect>) -> bool {
+        let (piece, is_upgraded) = (&self.pieces[p], self.is_upgraded());
+        let (op, (c, region)) = (&self.ops[piece.op as usize], piece.place());
+        let may_hide =
+            is_upgraded && op.kind == OpKind::Discard && usize::from(piece.count) == BLOCKS_PER_EXTENT;
+        let may_wait = self.now - op.progress < WAIT_MS.min(self.timeouts.io_ms(&self.limits) / 2);
+        let chunk = &self.chunks[c as usize];
+        // Without a snapshot, a clone changes the newest record in place.
+        self.pieces[p].hides = may_hide
+            && self.epoch == Version(1)
+            && !self.config.history.is_coded
+            && chunk.given_up >> region & 1 == 0;
+        if !may_hide || !may_wait || self.epoch <= Version(1) {
+            return true;
+        }
+        let disks =
+            || slots(chunk.targets(region).1).map(|slot| usize::from(chunk.slots[usize::from(slot)].disk));
+        if disks().any(|d| self.disks[d].room.known_until <= self.now) {
+            self.ask_for_room(out);
+            self.requeue_write(p);
+            return false;
+        }
+        if disks().all(|d| self.disks[d].room.for_discards > 0) {
+            self.pieces[p].hides = true;
+            for d in disks() {
+                let room = &mut self.disks[d].room;
+                room.for_discards -= 1;
+                if room.for_discards == 0 {
+                    room.known_until = 0;
+                }
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,143 @@
+//! Merges two records of an extent into the slot of the older one, so that a volume keeps its layout through any number of snapshots.
+//!
+//! One journal block has the dirty mark, the merged record, the free of the other slot, and the newer blocks. The merge is then a carried
+//! change (`carry.rs`): no slot is touched before that block is durable, and an opening completes what a crash has interrupted.
+
+use super::codec::{ExtentRecord, FORMAT_MERGES, RECORDS_PER_PAGE, Record};
+use super::entries::{Entry, looks_like_header};
+use super::ops::Wipe;
+use super::tables::{ABSENT, EMPTY};
+use super::{Effect, Failure, Store};
+use crate::checksum::{self, Crc};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use crate::replica::{Reply, Request, Status};
+
+fn blocks(mask: BlockMask) -> impl Iterator<Item = usize> {
+    (0..BLOCKS_PER_EXTENT).filter(move |b| mask >> b & 1 == 1)
+}
+
+impl Store {
+    /// Most blocks that a merge may bring. Only half of the journal is sure to become free.
+    pub(super) fn merge_max(&self) -> u8 {
+        match self.is_upgraded() {
+            true => (self.journal.ring() / 2 - 2).min(BLOCKS_PER_EXTENT as u64 - 1) as u8,
+            false => 0,
+        }
+    }
+
+    pub(super) fn begin_merge(&mut self, i: u32, out: &mut Vec<Effect>) {
+        let Some(Request::Merge {
+            chunk,
+            extent,
+            epoch,
+            older,
+            image,
+            write,
+            data,
+        }) = self.ops[i].request
+        else {
+            unreachable!()
+        };
+        if self.cache.unpin(i) {
+            self.ops.journal_moved();
+            self.ops.frame_freed();
+        }
+        let place = self.ops[i].place;
+        if !self.alive(place, &chunk) {
+            return self.refuse(i, Status::NoChunk, out);
+        }
+        let state = &self.tables.chunks[place as usize];
+        let ([from, to], above) = (
+            [epoch, older].map(|epoch| state.slot_at(extent, epoch)),
+            state.uppers.above(extent, older),
+        );
+        if to == ABSENT {
+            // A link has sent the request again.
+            return self.end(i, Reply::Done, out);
+        }
+        if from == ABSENT || to & EMPTY != 0 || self.needs_record(place, extent) {
+            return self.refuse(i, Status::Invalid, out);
+        }
+        self.ops[i].epoch = older;
+        if !self.has_format(i, FORMAT_MERGES, out) || write != 0 && !self.has_space(i, to, out) {
+            return;
+        }
+        if older != Version::ZERO && !self.link(i, &chunk, above, out) {
+            return;
+        }
+        let Some(frames) = self.find_both_pages(i, [from, to], out) else {
+            return;
+        };
+        let (Some(new), Some(old)) = (
+            self.extent_record(frames[0], from, &chunk, extent, epoch),
+            self.extent_record(frames[1], to, &chunk, extent, older),
+        ) else {
+            return self.fail(Failure::MetadataRead, out);
+        };
+        let count = write.count_ones() as usize;
+        let Some(at) = self.room_to_carry(i, count, out) else {
+            return;
+        };
+        let (page, kept) = (self.carry.page(at), image.valid & !write);
+        let mut fits = new.image.valid == write
+            && kept & !old.image.valid == 0
+            && blocks(kept).all(|b| old.image.sum(b) == image.sum(b));
+        for (b, page) in blocks(write).zip(page..) {
+            let copy = self.arena.bytes_mut(page, 1);
+            // SAFETY: the sender keeps the payload until the reply, and no other operation has this page.
+            unsafe { checksum::gather(data.advance(b * BLOCK), BLOCK, copy.as_mut_ptr()) };
+            fits &= !looks_like_header(copy);
+        }
+        if !fits {
+            return self.refuse(i, Status::Invalid, out);
+        }
+        self.count_writer(i, image.version);
+        self.journal_mark(place, 1 << (usize::from(extent) / EXTENTS_PER_REGION));
+        // This takes the older record out of the index, and the next change moves the newer one.
+        let need = self.change_record(i, frames[0], from, Record::Free);
+        let mut wipe = Wipe {
+            blocks: 0,
+            vacated: Some((from, self.blocks_to_empty(&new.image))),
+        };
+        if epoch != older {
+            self.first_writes.forget(to);
+            self.change_record(
+                i,
+                frames[1],
+                to,
+                Record::Extent(ExtentRecord {
+                    image,
+                    first: 0,
+                    ..new
+                }),
+            );
+            wipe.blocks = (old.image.valid | old.image.lost) & !image.valid;
+            // Zeros of the whole slot deallocate it.
+            if wipe.blocks == BlockMask::MAX {
+                self.ops[i].epoch = epoch;
+            }
+        }
+        for (b, page) in blocks(write).zip(page..) {
+            let (block, crc) = (b as u8, Crc::U.of(self.arena.bytes(page, 1)));
+            self.journal
+                .append(&mut self.arena, &Entry::Carried { slot: to, block, crc });
+        }
+        self.counters.installs += 1;
+        self.ops[i].wipe = wipe;
+        self.enqueue(i, to, need, (at, count));
+    }
+
+    /// The frames of the records of two slots. Returns `None` and parks the operation unless both are loaded. One merge at a time pins
+    /// its pages, or loading the second could evict the first for ever.
+    fn find_both_pages(&mut self, i: u32, slots: [u32; 2], out: &mut Vec<Effect>) -> Option<[u32; 2]> {
+        let pages = slots.map(|slot| slot / RECORDS_PER_PAGE as u32);
+        if pages.iter().any(|&page| self.cache.peek_loaded(page).is_none()) && !self.cache.pin(i, pages) {
+            self.ops.await_journal(i);
+            return None;
+        }
+        Some([
+            self.find_page(i, slots[0], out)?,
+            self.find_page(i, slots[1], out)?,
+        ])
+    }
+}

@@ -1,0 +1,64 @@
+//! Counts large requests and the deletion of snapshots, together with the background work that follows them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use unibody_dataplane::ids::EXTENT;
+use unibody_dataplane::mirror::OpKind;
+
+use super::{Cost, Load, Meter};
+
+const MIB: u64 = 1 << 20;
+/// Time for all background work to end.
+const SETTLING_US: u64 = 30_000_000;
+
+impl Meter {
+    /// The cost of each of these MiB, taken in order at depth 1.
+    pub fn stream(&mut self, steps: &'static [OpKind], mut mib: Range<u64>) -> Cost {
+        self.rest();
+        (self.device.counts, self.messages) = Default::default();
+        let (count, spacing) = (mib.end - mib.start, self.spacing);
+        let latencies = self.drive(
+            Load {
+                steps,
+                bytes: MIB,
+                ..Load::READ
+            },
+            |_| Some(mib.next()? * MIB / spacing),
+        );
+        self.settle();
+        self.cost(count, latencies)
+    }
+
+    /// The cost of deleting the oldest snapshot, divided by `count`.
+    pub fn delete_snapshot(&mut self, count: u64) -> Cost {
+        self.rest();
+        (self.device.counts, self.messages) = Default::default();
+        self.config.config += 1;
+        let history = Arc::make_mut(&mut self.config.history);
+        history.retained.remove(0);
+        history.unswept = Some(self.config.config);
+        self.mirror.reconfigured(self.config.clone(), &mut self.of_mirror);
+        self.settle();
+        assert_eq!(self.config.history.unswept, None, "the sweep should have ended");
+        self.cost(count, (0, 0))
+    }
+
+    /// The space that is in use on the disk.
+    pub fn used_extents(&self) -> u64 {
+        let stats = self.store.stats();
+        (stats.capacity_bytes - stats.free_bytes) / EXTENT as u64
+    }
+
+    fn settle(&mut self) {
+        let mut once = Some(0);
+        self.drive(
+            Load {
+                steps: &[],
+                pause: SETTLING_US,
+                ..Load::READ
+            },
+            |_| once.take(),
+        );
+    }
+}

@@ -1,0 +1,84 @@
+//! Limits what merges, discards and streams cost each copy, and checks that one discard frees its space. Time is virtual.
+
+use unibody_dataplane::mirror::OpKind::{Discard, Write};
+use unibody_tests::sim::meter::{Kind, Load, Meter};
+
+const MIB: u64 = 512;
+const EXTENTS: u64 = 16 * MIB;
+
+/// A volume with data in every extent.
+fn meter(spare: u64) -> Meter {
+    Meter::new(EXTENTS, 64 << 10, spare, usize::MAX)
+}
+
+#[test]
+fn deleting_a_snapshot_costs_little_for_each_changed_block() {
+    let mut meter = meter(EXTENTS);
+    meter.stream(&[Write], 0..MIB);
+    for _ in 0..7 {
+        meter.snapshot();
+        meter.measure(Kind::EVEN, Load::DEEP, 256 * MIB / 50);
+        let cost = meter.delete_snapshot(meter.used_extents() - EXTENTS);
+        println!("{cost:.3?}");
+        // The block, its copy in the journal, and a part of a journal block.
+        assert!(cost.blocks < 2.5 && cost.zeroed <= 1.0 && cost.flushes < 0.05);
+        assert_eq!(meter.used_extents(), EXTENTS);
+    }
+    meter.snapshot();
+    let unchanged = meter.delete_snapshot(MIB);
+    assert!(unchanged.messages < 0.25, "{unchanged:?}");
+}
+
+#[test]
+fn discards_and_streams_share_their_flushes() {
+    let mut meter = meter(2 * EXTENTS);
+    let discard = meter.stream(&[Discard], 0..MIB);
+    assert_eq!(meter.used_extents(), 0);
+    let unwritten = meter.stream(&[Discard], 0..MIB);
+    let new = meter.stream(&[Write], 0..MIB);
+    meter.snapshot();
+    let frozen = meter.stream(&[Write], 0..MIB);
+    println!(
+        "{:#.3?}",
+        [discard, unwritten, new, frozen].map(|cost| (cost.flushes, cost.zeroed))
+    );
+    assert!(discard.flushes <= 0.12 && discard.zeroed <= 256.0 && unwritten.flushes == 0.0);
+    assert!(new.flushes <= 0.35 && frozen.flushes <= 0.35);
+}
+
+/// Discards everything between two backups, each of which keeps its snapshot until the next.
+fn discard_between_backups(meter: &mut Meter) {
+    meter.snapshot();
+    meter.stream(&[Discard], 0..MIB);
+    meter.snapshot();
+    let cost = meter.delete_snapshot(MIB);
+    println!("{cost:.3?}");
+    assert!(cost.flushes < 0.25);
+}
+
+#[test]
+fn one_discard_frees_the_data_of_a_snapshot_when_that_is_deleted() {
+    let mut meter = meter(2 * EXTENTS);
+    discard_between_backups(&mut meter);
+    assert_eq!(meter.used_extents(), 0);
+}
+
+#[test]
+fn a_clone_keeps_its_zeros_only_above_the_data_of_its_base() {
+    let mut meter = meter(3 * EXTENTS);
+    meter.stream(&[Discard], 10..MIB);
+    meter.clone_volume();
+    meter.stream(&[Write], 0..MIB);
+    discard_between_backups(&mut meter);
+    assert_eq!(meter.used_extents(), 2 * 10 * 16);
+}
+
+#[test]
+fn discards_above_a_snapshot_do_not_fill_a_disk() {
+    let mut meter = meter(0);
+    meter.snapshot();
+    meter.stream(&[Discard], 0..MIB);
+    // These writes fail on a full disk.
+    meter.stream(&[Write], MIB - 64..MIB);
+    assert!(meter.used_extents() < EXTENTS * 5 / 4);
+}
