@@ -82,3 +82,10 @@ fn discards_above_a_snapshot_do_not_fill_a_disk() {
     meter.stream(&[Write], MIB - 64..MIB);
     assert!(meter.used_extents() < EXTENTS * 5 / 4);
 }
+
+#[test]
+fn a_read_fetches_its_data_beside_a_record_that_is_not_cached() {
+    let mut meter = Meter::new(8 * EXTENTS, 64 << 10, 0, 2 * 128 * EXTENTS as usize);
+    let cost = meter.measure(Kind::EVEN, Load::READ, 5_000);
+    assert!(cost.reads > 1.7 && cost.longest == Kind::STEP, "{cost:?}");
+}
