@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
-use rayon::prelude::*;
 use serde_json::json;
 use unibody_control::disks::{format_with_progress, same_path, space_warning};
 
@@ -34,10 +33,12 @@ pub(crate) struct FormatArgs {
 
 /// Calls `work` with each number below `count`. Each call has a thread, since it waits for a device.
 pub(super) fn side_by_side<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Result<Vec<T>> {
-    let pool = rayon::ThreadPoolBuilder::new()
-        .num_threads(count.max(1))
-        .build()?;
-    Ok(pool.install(|| (0..count).into_par_iter().with_max_len(1).map(&work).collect()))
+    // To rayon, zero threads mean one for each core.
+    if count == 0 {
+        return Ok(Vec::new());
+    }
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(count).build()?;
+    Ok(pool.broadcast(|thread| work(thread.index())))
 }
 
 pub(super) fn run(args: &FormatArgs, out: Out) -> Result<()> {
@@ -104,5 +105,6 @@ mod tests {
             n
         });
         assert_eq!(done.unwrap(), Vec::from_iter(0..count));
+        assert!(super::side_by_side(0, |n| n).unwrap().is_empty());
     }
 }

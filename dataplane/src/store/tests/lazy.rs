@@ -165,7 +165,7 @@ fn erasing_runs_ahead_and_then_yields_to_requests() {
     let mut unflushed = 0;
     assert_eq!(erased_by_tick(&mut rig.store, 0, &mut unflushed), 256);
     let mut second = |from: u64, is_busy: bool| -> u32 {
-        let tick = |n| {
+        let tick = |n: u64| {
             if is_busy {
                 rig.read(1, nth(0));
             }
