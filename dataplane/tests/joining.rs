@@ -15,6 +15,7 @@ use unibody_dataplane::memory::Arena;
 use unibody_dataplane::plane::{DiskService, DiskUp};
 use unibody_dataplane::reactor::Ring;
 use unibody_dataplane::replica::{Request, Span};
+use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
 
 use crate::cluster::{Client, Cluster, Node, memory_disk};
@@ -238,6 +239,8 @@ fn a_stripe_unit_is_read_in_one_operation_and_written_in_two_for_each_copy() {
     for holders in [[1u64, 2], [2, 3]] {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| directory());
         let cluster = Cluster::new(64 << 20, &holders.map(|id| DiskUuid(id.into())));
+        // Only a volume with a stamp reads a run from one replica.
+        cluster.config.lock().unwrap().stamp = Stamp { config: 1, digest: 1 };
         let nodes = [1, 2, 3].map(|id| Node::start(id, &cluster, 1));
         for id in holders {
             add_file(&nodes[id as usize - 1], &dir.path().join(id.to_string()));

@@ -29,10 +29,16 @@ impl Client {
         if !self.round.iter().any(is_large) {
             return;
         }
-        let is_small = |request: &Request| !run::is_large(request);
+        // A merge can carry a whole extent.
+        let is_small = |request: &Request| !run::is_large(request) && !matches!(request, Request::Merge { .. });
         for at in 0..self.round.len() {
             let disk = self.round[at];
-            while self.sending.len() < SMALL_FIRST && self.next_to(disk).is_some_and(is_small) {
+            // The last credit goes by turns, or large requests could starve.
+            while self.sending.len() < SMALL_FIRST
+                && self.credits > 1
+                && self.batch.has_room()
+                && self.next_to(disk).is_some_and(is_small)
+            {
                 self.push_next(disk, out);
             }
         }
