@@ -108,6 +108,8 @@ struct Share {
     depth: u32,
     /// While the latency at the lowest depth is measured: the depth before.
     resumes: Option<u32>,
+    /// Since that measurement began, the volume has always had more in flight than its depth.
+    is_draining: bool,
     period: u64,
     /// The mean latency of each class at the lowest depth, once it is measured.
     lowest_us: [Option<u64>; CLASSES],
@@ -136,14 +138,15 @@ impl Share {
 
     fn measure(&mut self, now_us: u64) {
         self.resumes.get_or_insert(self.depth);
+        self.is_draining = true;
         self.begin_step(DEPTH_MIN, now_us + DRAIN_US);
     }
 
     /// Takes the latency of a part. `others` is the cost of the other requests in flight.
     fn sample(&mut self, kind: Kind, len: u32, others: u32, begun_us: u64, now_us: u64) {
         self.stalls = 0;
-        let is_draining = self.resumes.is_some() && others >= self.depth;
-        if matches!(kind, Kind::In | Kind::Out) && begun_us >= self.since_us && !is_draining {
+        self.is_draining &= others >= self.depth;
+        if matches!(kind, Kind::In | Kind::Out) && begun_us >= self.since_us && !self.is_draining {
             let samples = &mut self.samples[2 * usize::from(kind == Kind::Out) + usize::from(len > COST_BYTES)];
             samples.count += 1;
             samples.sum_us += now_us - begun_us;

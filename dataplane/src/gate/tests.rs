@@ -236,6 +236,25 @@ fn a_volume_is_not_its_own_neighbour_and_forgets_one_that_has_stopped() {
 }
 
 #[test]
+fn small_requests_that_end_beside_a_large_one_are_measured_too() {
+    let (neighbours, mut gate) = (Neighbours::default(), Gate::default());
+    neighbours.note_quiet_elsewhere();
+    // The lowest depth admits these at once.
+    let requests = [4096, 4096, 4096, PART_MIN].map(request);
+    for now in (0..500_000).step_by(1_000) {
+        if now % 50_000 == 0 {
+            gate.tick(&neighbours, now, 0);
+        }
+        requests.iter().for_each(|request| gate.begin(request));
+        for request in &requests {
+            gate.end_part(request, request.len, now, now + 1_000);
+            gate.end(request);
+        }
+    }
+    assert!(gate.part_bytes() > PART_MIN, "it stays at the lowest depth");
+}
+
+#[test]
 fn requests_that_hang_do_not_close_the_gate_for_good() {
     let (neighbours, mut gate) = (Neighbours::default(), Gate::default());
     neighbours.note_quiet_elsewhere();
