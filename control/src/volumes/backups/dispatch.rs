@@ -80,10 +80,12 @@ impl Dispatcher {
     ) -> Option<Command> {
         self.answers.retain(|node, _| servers.contains(node));
         self.silent.retain(|node, _| servers.contains(node));
-        self.is_mixed = false;
+        let was_mixed = std::mem::take(&mut self.is_mixed);
         for &node in servers {
             self.ask(nodes, node, None, (at, now));
         }
+        // The older server may be among the silent ones.
+        self.is_mixed |= was_mixed && !self.silent.is_empty();
         let is_known = |state: &Arc<State>| state.servers().all(|(node, _)| servers.contains(node));
         let Some(state) = nodes.state_if_leading().filter(is_known) else {
             // Another node may lead, so this one must renew no lease.

@@ -238,6 +238,9 @@ fn beside_an_older_node_only_the_leader_has_runs() {
     let mut world = World::new(["", "a", "bc"]);
     world.links[2] = Link::Older;
     assert_eq!(world.after(2), ["ab", "", ""]);
+    world.links[2] = Link::LosesAnswers;
+    world.after(2);
+    assert_eq!(world.after(SILENCE.as_secs()), ["ab", "", ""]);
     world.links[2] = Link::Works;
     assert_eq!(world.after(2), ["ab", "", "c"]);
 }
