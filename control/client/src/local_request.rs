@@ -121,6 +121,8 @@ impl LocalRequest {
             Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet => true,
             Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } => true,
             Vm { act, .. } => matches!(act, VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. }),
+            // It renews a lease, which is safe to repeat.
+            Backups { start, .. } => start.is_none(),
             _ => false,
         }
     }
