@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -41,8 +42,8 @@ pub(super) struct Packer<'a> {
     cipher: &'a Cipher,
     /// The level of compression, if the repository has any.
     level: Option<i32>,
-    /// The size of the repository before this run, bytes.
-    size: u64,
+    /// The size of the repository with the packs of this run, bytes.
+    size: AtomicU64,
     added: Mutex<BTreeSet<(BlobType, Id)>>,
     data: Mutex<Open>,
     trees: Mutex<Open>,
@@ -56,7 +57,7 @@ impl<'a> Packer<'a> {
             index,
             cipher,
             level: level.map_err(|error| index.backend.explain(error))?,
-            size: index.packs.values().copied().map(u64::from).sum(),
+            size: AtomicU64::new(index.packs.values().copied().map(u64::from).sum()),
             added: Mutex::default(),
             data: Mutex::default(),
             trees: Mutex::default(),
@@ -105,7 +106,10 @@ impl<'a> Packer<'a> {
     /// Packs of data grow with the repository, since a prune rewrites those that are much smaller than it expects.
     fn pack_bytes(&self, kind: BlobType) -> u64 {
         let (least, factor, most) = self.index.indexed.config().packsize(kind);
-        let size = if kind == BlobType::Data { self.size } else { 0 };
+        let size = match kind {
+            BlobType::Data => self.size.load(Ordering::Relaxed),
+            BlobType::Tree => 0,
+        };
         (u64::from(least) + u64::from(factor) * size.isqrt()).min(PACK_BYTES_MAX.min(most.into()))
     }
 
@@ -119,6 +123,7 @@ impl<'a> Packer<'a> {
         entry.time = Some(Timestamp::now());
         self.index.backend.write(FileType::Pack, &entry.id, &bytes)?;
         self.index.backend.run().packs.insert(entry.id);
+        self.size.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         for IndexBlob { location, .. } in &entry.blobs {
             let plain = location
                 .uncompressed_length
