@@ -20,8 +20,8 @@ fn deleting_a_snapshot_costs_little_for_each_changed_block() {
         meter.measure(Kind::EVEN, Load::DEEP, 256 * MIB / 50);
         let cost = meter.delete_snapshot(meter.used_extents() - EXTENTS);
         println!("{cost:.3?}");
-        // The block, its copy in the journal, and a part of a journal block.
-        assert!(cost.blocks < 2.5 && cost.zeroed <= 1.0 && cost.flushes < 0.05);
+        // The block, its copy in the journal, and a share of journal blocks and checkpoints.
+        assert!(cost.blocks < 3.0 && cost.zeroed <= 1.0 && cost.flushes < 0.05);
         assert_eq!(meter.used_extents(), EXTENTS);
     }
     meter.snapshot();

@@ -104,6 +104,24 @@ fn each_scheme_takes_its_space_and_survives_its_failures() {
 }
 
 #[test]
+fn one_trim_frees_the_stripes_of_a_snapshot_when_that_is_deleted() {
+    let scene = Scene::new(&["ssd"; 3]);
+    let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
+    fill(&socket, "1");
+    scene.wait_coded("v", 16);
+    scene.run("snapshot take v monday");
+    let mut client = Client::connect(socket.as_ref(), 1, 4096).unwrap();
+    client.discard(8 << 20, 8 << 20, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    scene.run("snapshot take v tuesday");
+    scene.run("snapshot delete v monday");
+    scene.wait_taken(0..3, 12);
+    stamps(&socket, "--verify-only", "1", "8M");
+    scene.end();
+}
+
+#[test]
 fn a_read_is_one_device_read_and_trims_and_deletions_free_stripes() {
     let scene = Scene::new(&["ssd"; 3]);
     let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
