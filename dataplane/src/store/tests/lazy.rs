@@ -145,7 +145,9 @@ fn erased_by_tick(store: &mut Store, now: u64, unflushed: &mut u32) -> u32 {
         match io {
             Io::WriteZeroes { len, .. } => {
                 (erased, *unflushed) = (erased + 1, *unflushed + 1);
-                assert!(len as usize == MIB && *unflushed <= 4 && out.is_empty());
+                assert_eq!(len as usize, MIB);
+                assert!(*unflushed <= 4);
+                assert!(out.is_empty(), "{out:?}");
             }
             Io::Flush => *unflushed = 0,
             _ => {}
@@ -159,7 +161,8 @@ fn erased_by_tick(store: &mut Store, now: u64, unflushed: &mut u32) -> u32 {
 #[test]
 fn erasing_runs_ahead_and_then_yields_to_requests() {
     let mut rig = served(lazily_formatted(SimDisk::new(1024 * MIB)), 1);
-    let write = rig.stamped(0, nth(0), 1);
+    // This write is not carried, so it leaves no I/O for later.
+    let write = rig.stamped(0, nth(1), 1);
     rig.ask(header(1, 0), write);
     rig.store.erase_in_background();
     let mut unflushed = 0;
@@ -167,7 +170,7 @@ fn erasing_runs_ahead_and_then_yields_to_requests() {
     let mut second = |from: u64, is_busy: bool| -> u32 {
         let tick = |n: u64| {
             if is_busy {
-                rig.read(1, nth(0));
+                rig.read(1, nth(1));
             }
             erased_by_tick(&mut rig.store, from + 50 * n, &mut unflushed)
         };
@@ -283,7 +286,7 @@ fn rot_in_records_that_were_never_used_does_no_harm() {
     let mut rig = served(rig.disk, 2);
     rig.store
         .windows
-        .use_up(codec::ALL_ZEROED, |slot| slot != 12 * WINDOW);
+        .use_up(codec::ALL_ZEROED, |slot| slot / WINDOW != 12);
     let write = rig.stamped(0, nth(1), 1);
     assert_eq!(rig.ask(header(2, 0), write), Reply::Done);
     rig.close();
