@@ -33,7 +33,11 @@ pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<
             kept.len()
         )
     });
-    let left = |disk: &DiskStatus| disk.counters.get("unerased_bytes").unwrap_or(0);
+    let left = |disk: &DiskStatus| match &*disk.kind {
+        // Formatting erases all of a file.
+        "file" => 0,
+        _ => disk.counters.get("unerased_bytes").unwrap_or(0),
+    };
     let unerased = some_of(kept.iter().filter(|disk| left(disk) > 0).map(|disk| &disk.name)).map(|names| {
         let bytes = size(kept.iter().copied().map(left).sum());
         format!("former contents may remain, unencrypted, in {bytes} of free space ({names}): wait until it is erased in the background")

@@ -62,7 +62,7 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("disk_suspect_chunks", Gauge, "Chunks with damage that is not repaired yet."),
     ("disk_temperature_celsius", Gauge, "Temperature of the device."),
     ("disk_under_way", Gauge, "Requests that are in progress or waiting."),
-    ("disk_unerased_bytes", Gauge, "Free space that may still hold former contents. The node zeroes it in the background."),
+    ("disk_unerased_bytes", Gauge, "Free space that may still hold former contents. On a device, the node zeroes it in the background."),
     ("disk_up", Gauge, "1 if the disk is in service, otherwise 0."),
     ("disk_wear_percent", Gauge, "Used part of the device's rated write endurance."),
     ("disk_writes", Counter, "Completed writes."),

@@ -208,9 +208,11 @@ pub(crate) fn open(
     let full = Store::reserve(blocks) == Err(StoreError::Io(IoError::NoSpace));
     let (mut store, report): (Store, OpenReport) =
         Store::open(blocks, &options).map_err(|source| unusable(Some(uuid), source))?;
-    store.erase_in_background();
     if info.kind == DiskKind::File {
         store.set_thin();
+    } else {
+        // A file is never formatted lazily, and zeros could fill its file system.
+        store.erase_in_background();
     }
     if let Some(device) = disk.blocks().filter(|_| is_encrypted) {
         Label::repair(device);
