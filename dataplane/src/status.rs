@@ -62,6 +62,8 @@ pub struct ReactorStats {
 pub struct DeviceWork {
     /// I/Os completed.
     pub ios: u64,
+    /// The operations of the device that they took. Joined I/Os share one.
+    pub operations: u64,
     /// Microseconds with at least one I/O in flight. Divided by `ios`, this bounds the service time per I/O regardless
     /// of queue depth, so a busy disk does not appear slow.
     pub busy_us: u64,

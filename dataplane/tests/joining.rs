@@ -7,14 +7,14 @@ use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::disk::encrypted::{EncryptedDisk, MARGIN};
 use unibody_dataplane::disk::faulty::FaultyDisk;
 use unibody_dataplane::disk::file::{DiskFile, FileBlocks};
-use unibody_dataplane::disk::uring::UringDisk;
+use unibody_dataplane::disk::uring::{ALLOCATES_MAX, UringDisk};
 use unibody_dataplane::disk::xts::Xts;
 use unibody_dataplane::disk::{Disk, Io, IoError};
 use unibody_dataplane::ids::{BLOCK, DiskUuid, EXTENT, Version};
 use unibody_dataplane::memory::Arena;
 use unibody_dataplane::plane::{DiskService, DiskUp};
 use unibody_dataplane::reactor::Ring;
-use unibody_dataplane::replica::{Request, Span};
+use unibody_dataplane::replica::{ExtentImage, Request, Span};
 use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
 
@@ -97,6 +97,19 @@ fn sixteen_adjacent_extents_take_one_operation() {
         rig.done.clear();
         let left = rig.read(0, EXTENTS * EXTENT + BLOCK);
         assert_eq!(left.iter().position(|&byte| byte != 0), Some(EXTENTS * EXTENT));
+    }
+}
+
+#[test]
+fn joined_deallocations_are_limited_like_single_ones() {
+    let dir = directory();
+    let mut rig = Rig::new(file(&dir.path().join("disk")));
+    for _ in 0..2 {
+        let before = rig.ring.stats().requests;
+        submit(&mut rig, 200, |offset, _| Io::WriteZeroes { offset, len: LEN });
+        rig.disk.end_batch(&mut rig.ring);
+        assert_eq!(rig.ring.stats().requests - before, ALLOCATES_MAX as u64);
+        rig.drain();
     }
 }
 
@@ -199,6 +212,34 @@ fn a_link_keeps_stripe_units_together_and_sends_small_requests_first() {
 }
 
 #[test]
+fn small_writes_and_merges_leave_room_for_a_stripe_unit() {
+    let mut world = World::connected();
+    let merge = Request::Merge {
+        chunk: span(0, 1).chunk,
+        extent: 0,
+        epoch: Version(2),
+        older: Version(1),
+        image: ExtentImage {
+            version: Version(3),
+            valid: !0,
+            crcs: [crc32c(&[0; BLOCK]); 16],
+            ..Default::default()
+        },
+        write: !0,
+        data: world.memory.payload(0),
+    };
+    (0..4).for_each(|extent| ask_write(&mut world, 0, extent, 16));
+    for extent in 0..40 {
+        assert!(world.client.ask(0, 0, (1, world.stays[1]), HEADER, merge));
+        ask_write(&mut world, 2, extent, 7);
+    }
+    // This sends one batch.
+    world.carry(1 << 20);
+    let jobs_of = |disk: u16| world.jobs.iter().filter(|(_, job)| job.disk == disk).count();
+    assert_eq!([0, 1, 2].map(jobs_of), [4, 0, 16]);
+}
+
+#[test]
 fn a_stripe_unit_whose_connection_ends_is_carried_out_once_by_the_next() {
     let mut world = World::connected();
     (0..4).for_each(|extent| ask_write(&mut world, 0, extent, 16));
@@ -253,18 +294,18 @@ fn a_stripe_unit_is_read_in_one_operation_and_written_in_two_for_each_copy() {
         nodes[0].wait_for_sync(2);
         let operations = || -> u64 {
             let disks = nodes.iter().flat_map(|node| node.plane.status().remove(0).disks);
-            disks.map(|(.., work)| work.ios).sum()
+            disks.map(|(.., work)| work.operations).sum()
         };
         client.run_at(1, 4, |n| (true, n * 64, 64), |_| ());
-        for (write, least) in [(true, 800), (false, 200)] {
-            let before = operations();
-            client.run_at(1, 200, |n| (write, n % 4 * 64, 64), |_| ());
-            // The margin is for flushes, checkpoints and the comparison of the copies.
-            let count = operations() - before;
-            assert!(
-                (least..least + 150).contains(&count),
-                "{holders:?}, write {write}: {count}"
-            );
+        for (write, expected) in [(true, 4), (false, 1)] {
+            let mut counts: [u64; 41] = std::array::from_fn(|n| {
+                let before = operations();
+                client.run_at(1, 1, |_| (write, n % 4 * 64, 64), |_| ());
+                operations() - before
+            });
+            // The median leaves out flushes, checkpoints and the comparison of the copies.
+            counts.sort_unstable();
+            assert_eq!(counts[20], expected, "{holders:?}, write {write}: {counts:?}");
         }
     }
 }

@@ -60,9 +60,11 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         status.dirty_regions = stats.dirty_regions;
         status.in_doubt_regions = stats.in_doubt_regions;
         status.counters.extend(stats.counters());
-        status
-            .counters
-            .extend([("device_ios", work.ios), ("device_busy_us", work.busy_us)]);
+        status.counters.extend([
+            ("device_ios", work.ios),
+            ("device_operations", work.operations),
+            ("device_busy_us", work.busy_us),
+        ]);
     }
     let devices = shards.iter().flat_map(|shard| &shard.devices);
     if let Some((_, device)) = devices.into_iter().find(|(index, _)| *index == disk.index) {

@@ -37,6 +37,7 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("disk_device_busy_us", Counter, "Time in which the device was working on at least one I/O."),
     ("disk_device_flushes", Counter, "Flushes that were sent to the device."),
     ("disk_device_ios", Counter, "I/Os that the device has completed."),
+    ("disk_device_operations", Counter, "Operations that the device has completed. Adjacent I/Os can share one."),
     ("disk_digests", Counter, "Regions whose checksums were sent to an owner for comparison."),
     ("disk_failures", Counter, "Times the disk failed and was taken out of service."),
     ("disk_faults_injected", Counter, "Faults that were injected for drills."),
@@ -167,6 +168,7 @@ const RENAMED: &[(&str, &str, Unit)] = &[
 
 /// Counters that were added after the first release. They are served under their standard names only.
 pub(super) const WITHOUT_ALIAS: &[&str] = &[
+    "disk_device_operations",
     "vm_cpu_us",
     "volume_reads",
     "volume_writes",

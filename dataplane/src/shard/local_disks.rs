@@ -28,7 +28,7 @@ pub(super) struct Served {
     /// I/Os that wait for room in the device's queue, which each completion makes. Bounded by the store's outstanding
     /// I/Os.
     pub(super) waiting: VecDeque<(Token, Io)>,
-    /// It counts I/Os as they were submitted, before any are joined.
+    /// Without the operations, which the back end counts.
     pub(super) work: DeviceWork,
     /// The number of completed I/Os at the last tick.
     pub(super) ios_seen: u64,
@@ -47,10 +47,10 @@ pub(super) struct Served {
 }
 
 impl Served {
-    /// The work of the device, in which joined I/Os count as one.
+    /// The work of the device, with its operations.
     pub(super) fn device_work(&self) -> DeviceWork {
         DeviceWork {
-            ios: self.disk.device_ios().unwrap_or(self.work.ios),
+            operations: self.disk.device_ios().unwrap_or(self.work.ios),
             ..self.work
         }
     }

@@ -30,7 +30,8 @@ impl Client {
             return;
         }
         // A merge can carry a whole extent.
-        let is_small = |request: &Request| !run::is_large(request) && !matches!(request, Request::Merge { .. });
+        let is_small =
+            |request: &Request| !run::is_large(request) && !matches!(request, Request::Merge { .. });
         for at in 0..self.round.len() {
             let disk = self.round[at];
             // The last credit goes by turns, or large requests could starve.
