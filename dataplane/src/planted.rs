@@ -32,6 +32,8 @@ pub enum Bug {
     ShedNewerFirst,
     /// Coding: a record that is shed loses its data first.
     ZerosBeforeRecord,
+    /// A merge becomes stable before all replicas have it.
+    MergeStableEarly,
     /// An opening does not zero the slot that a merge has freed.
     VacatedKeepsData,
     /// Coding: a sweep removes zeros above a stripe.

@@ -12,6 +12,7 @@ use super::task::{Task, Work};
 use super::{Effect, Mirror};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};
 use crate::memory::Payload;
+use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentImage, Request, View};
 use crate::store::entries::looks_like_header;
 use crate::stripe::Record;
@@ -34,7 +35,10 @@ impl Task {
 impl Mirror {
     /// The highest version that may become stable, as far as background work is concerned.
     pub(super) fn horizon(&self) -> Version {
-        let merging = self.tasks.iter().filter(|task| task.has_merged && task.works());
+        let merging = self
+            .tasks
+            .iter()
+            .filter(|task| task.has_merged && task.works() && !planted::on(Bug::MergeStableEarly));
         merging
             .map(|task| task.version_before)
             .fold(self.coding_horizon(), Version::min)

@@ -82,7 +82,7 @@ impl Scene {
         base
     }
 
-    fn follow(&mut self) {
+    pub(super) fn follow(&mut self) {
         self.config.config += 1;
         self.mirror.reconfigured(self.config.clone(), &mut self.out);
     }

@@ -148,3 +148,33 @@ fn a_read_that_is_stuck_at_a_replica_of_the_base_does_not_wait_for_the_timeout()
     let read = scene.done.iter().find(|done| done.0 == OpId(1));
     assert_eq!(read.map(|done| done.1), Some(Err(OpError::Late)));
 }
+
+/// The replica that has it would clear its dirty mark, and no later owner would compare the two.
+#[test]
+fn a_merge_that_one_replica_lacks_does_not_become_stable() {
+    holds_without(Bug::MergeStableEarly, || {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = Scene::settled(&arena);
+        let key = scene.mirror.chunk_ref(0, 0).key;
+        let record = |(disk, n): (u16, u16)| {
+            let image = crate::replica::ExtentImage {
+                version: Version(1),
+                valid: 1 << n,
+                ..Default::default()
+            };
+            ((disk, key, Version(n.into()), 0), image)
+        };
+        scene.records = Some(super::scene::Records(
+            [(0, 0), (0, 2), (1, 0), (1, 2)].map(record).into(),
+        ));
+        scene.writes_lost.push(VolumeDisk(1));
+        let history = Arc::make_mut(&mut scene.config.history);
+        (history.latest, history.unswept) = (Version(1), Some(1));
+        scene.follow();
+        scene.play();
+        scene.submit(1, OpKind::Flush, &arena);
+        scene.play();
+        assert_eq!((scene.stuck.len(), scene.done.len()), (1, 1));
+        scene.mirror.flushes.stable() < scene.mirror.versions.last()
+    });
+}

@@ -30,7 +30,7 @@ fn an_edge_is_read_elsewhere_when_its_disk_hangs() {
     let mut scene = Scene::settled(&arena);
     scene.silent.push(VolumeDisk(0));
     let edges = u32::from(Limits::default().edges);
-    for op in 1..=2 * edges {
+    for op in 0..2 * edges {
         let at = u64::from(op) * BLOCK as u64 + 512;
         scene.submit_at(op, OpKind::Write, at..at + 1024, &arena);
     }

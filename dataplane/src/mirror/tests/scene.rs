@@ -190,7 +190,7 @@ impl Scene {
                         self.flushes[d] += u32::from(request == Request::Flush);
                         self.copied[d] &= request != Request::Flush;
                         let lost = match request {
-                            Request::Write { .. } => &self.writes_lost,
+                            Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
                             Request::Flush => &self.flushes_lost,
                             Request::Digest { .. } => &self.digests_lost,
                             Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
@@ -500,6 +500,7 @@ impl Records {
                     .filter(|at| (at.0, at.1) == (disk, chunk.key) && at.2 < epoch);
                 let others = crate::replica::Others {
                     next: lower.map(|at| at.2).max().unwrap_or_default(),
+                    merge_max: 15,
                     ..Default::default()
                 };
                 let digest = |extent| crate::replica::ExtentDigest {
@@ -529,6 +530,18 @@ impl Records {
                     crc_u: 0,
                     stripe: image(span.chunk.key, Version::ZERO, span.extent).version,
                 }
+            }
+            Request::Merge {
+                chunk,
+                extent,
+                epoch,
+                older,
+                image,
+                ..
+            } => {
+                self.0.insert((disk, chunk.key, epoch, extent), image);
+                self.0.remove(&(disk, chunk.key, older, extent));
+                Reply::Done
             }
             Request::Install { .. } if is_full => Reply::Refused(Status::NoSpace),
             Request::Install {
