@@ -79,6 +79,9 @@ fn add_token(document: &mut OpenApi) {
     }
 }
 
+/// The pattern of a volume's version.
+pub(super) const VERSION_PATTERN: &str = "^[0-9A-Fa-f]{16}$";
+
 /// Adds the limits that the code enforces for numbers and names.
 fn add_limits(document: &mut OpenApi) {
     let mut set = |schema_name: &str, name: &str, limit: &dyn Fn(&mut Object)| {
@@ -105,6 +108,11 @@ fn add_limits(document: &mut OpenApi) {
         (property.min_length, property.max_length) = (Some(1), Some(NAME_BYTES_MAX));
         property.pattern = Some("^[A-Za-z0-9][A-Za-z0-9._-]*$".into());
     });
+    for name in ["version", "since"] {
+        set("Survey", name, &|property| {
+            property.pattern = Some(VERSION_PATTERN.into())
+        });
+    }
     set("NewVolume", "size", &size);
     set("Copies", "mirror", &within(1, MIRROR_MAX.into()));
     set("NewVolume", "mirror", &within(1, MIRROR_MAX.into()));

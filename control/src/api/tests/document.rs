@@ -2,10 +2,11 @@
 //! them, and checks the answers against the document. The same seed gives the same requests.
 
 use serde_json::{Map, Value, json};
-use unibody_state::is_name;
+use unibody_state::{Point, is_name};
 
 use super::Node;
 use crate::api::document;
+use crate::api::document::VERSION_PATTERN;
 
 /// Number of requests.
 const REQUESTS: u32 = 600;
@@ -81,7 +82,12 @@ impl Schemas {
             }
             Value::String(text) => {
                 let most = schema["maxLength"].as_u64().unwrap_or(u64::MAX);
-                if text.len() as u64 > most || schema["pattern"].is_string() && !is_name(text) {
+                let fits = match schema["pattern"].as_str() {
+                    Some(VERSION_PATTERN) => Point::try_from(text.clone()).is_ok(),
+                    Some(_) => is_name(text),
+                    None => true,
+                };
+                if text.len() as u64 > most || !fits {
                     return wrong("is too long or has invalid characters");
                 }
             }
@@ -185,6 +191,7 @@ impl Generator<'_> {
                     .collect();
                 json!(self.pick(&fits))
             }
+            "string" if schema["pattern"] == VERSION_PATTERN => json!(Point(self.pick(&[0, 1, u64::MAX]))),
             "string" if schema["pattern"].is_string() => json!(self.pick(&NAMES)),
             "string" => json!(match name {
                 "definition" => self.pick(&["m 1", "m 1 v", "m", ""]),
