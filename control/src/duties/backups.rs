@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use unibody_client::backups::BackupOrder;
 use unibody_client::local_request::LocalRequest;
@@ -19,21 +20,37 @@ struct Servers {
     runtime: Handle,
 }
 
+impl Servers {
+    async fn request(
+        &self,
+        node: NodeId,
+        ticket: u64,
+        start: Option<BackupOrder>,
+    ) -> Result<Answer, NoAnswer> {
+        let view = self.handle.cluster.view();
+        let request = LocalRequest::Backups { ticket, start };
+        match self.handle.ask(&view.state, node, request).await {
+            Ok(answer) => serde_json::from_value(answer).map_err(|_| NoAnswer::Silent),
+            Err(why) if why.error.contains("unknown variant") => Err(NoAnswer::Older),
+            Err(_) => Err(NoAnswer::Silent),
+        }
+    }
+}
+
 impl Nodes for Servers {
     fn me(&self) -> NodeId {
         self.handle.me
     }
 
     fn ask(&self, node: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer> {
-        let (view, request) = (
-            self.handle.cluster.view(),
-            LocalRequest::Backups { ticket, start },
-        );
-        match self.runtime.block_on(self.handle.ask(&view.state, node, request)) {
-            Ok(answer) => serde_json::from_value(answer).map_err(|_| NoAnswer::Silent),
-            Err(why) if why.error.contains("unknown variant") => Err(NoAnswer::Older),
-            Err(_) => Err(NoAnswer::Silent),
-        }
+        self.runtime.block_on(self.request(node, ticket, start))
+    }
+
+    fn poll(&self, tickets: &[(NodeId, u64)]) -> Vec<Result<Answer, NoAnswer>> {
+        let requests = tickets
+            .iter()
+            .map(|&(node, ticket)| self.request(node, ticket, None));
+        self.runtime.block_on(join_all(requests))
     }
 
     fn state_if_leading(&self) -> Option<Arc<State>> {

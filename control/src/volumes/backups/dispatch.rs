@@ -29,6 +29,13 @@ pub(crate) trait Nodes {
     fn me(&self) -> NodeId;
     /// See [`super::Runs::answer`].
     fn ask(&self, node: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer>;
+    /// Asks nodes with these tickets, and starts nothing. Silent nodes must not delay the others, whose leases would end.
+    fn poll(&self, tickets: &[(NodeId, u64)]) -> Vec<Result<Answer, NoAnswer>> {
+        tickets
+            .iter()
+            .map(|&(node, ticket)| self.ask(node, ticket, None))
+            .collect()
+    }
     /// The newest state, if this node certainly still leads.
     fn state_if_leading(&self) -> Option<Arc<State>>;
 }
@@ -81,8 +88,9 @@ impl Dispatcher {
         self.answers.retain(|node, _| servers.contains(node));
         self.silent.retain(|node, _| servers.contains(node));
         let was_mixed = std::mem::take(&mut self.is_mixed);
-        for &node in servers {
-            self.ask(nodes, node, None, (at, now));
+        let tickets: Vec<_> = servers.iter().map(|&node| (node, self.ticket(node))).collect();
+        for (&node, answer) in servers.iter().zip(nodes.poll(&tickets)) {
+            self.note(node, answer, (at, now));
         }
         // The older server may be among the silent ones.
         self.is_mixed |= was_mixed && !self.silent.is_empty();
@@ -90,7 +98,6 @@ impl Dispatcher {
         let Some(state) = nodes.state_if_leading().filter(is_known) else {
             // Another node may lead, so this one must renew no lease.
             self.answers.values_mut().for_each(|answer| answer.ticket = 0);
-            self.silent.clear();
             return None;
         };
         let mut waiting: Vec<_> = due(&state.backups, now).collect();
@@ -129,16 +136,14 @@ impl Dispatcher {
         self.find_late(&state.backups, now)
     }
 
-    fn ask(
-        &mut self,
-        nodes: &dyn Nodes,
-        node: NodeId,
-        start: Option<BackupOrder>,
-        (at, now): (Instant, u64),
-    ) {
-        let ticket = self.answers.remove(&node).map_or(0, |answer| answer.ticket);
+    fn ticket(&self, node: NodeId) -> u64 {
+        self.answers.get(&node).map_or(0, |answer| answer.ticket)
+    }
+
+    fn note(&mut self, node: NodeId, answer: Result<Answer, NoAnswer>, (at, now): (Instant, u64)) {
+        self.answers.remove(&node);
         let since = self.silent.remove(&node);
-        match nodes.ask(node, ticket, start) {
+        match answer {
             Ok(mut answer) => {
                 for job in answer.unpruned.drain(..) {
                     self.unpruned.entry(job.location.clone()).or_insert((job, now));
@@ -179,7 +184,8 @@ impl Dispatcher {
             time: now,
             prune,
         };
-        self.ask(nodes, node, Some(order), (at, now));
+        let answer = nodes.ask(node, self.ticket(node), Some(order));
+        self.note(node, answer, (at, now));
         self.orders().any(|order| order.job == *job)
     }
 

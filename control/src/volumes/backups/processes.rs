@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use unibody_client::backups::{BackupOrder, UNPRUNED};
 use unibody_client::child;
-use unibody_state::{BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Command};
+use unibody_state::{
+    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
+};
 
 use super::LONG_SECONDS;
 use super::runs::Runs;
@@ -111,12 +113,7 @@ impl Processes {
         let orders = self.runs.orders();
         let Ok(state) = site.state() else { return };
         for order in orders {
-            let schedule = state
-                .backups
-                .schedules
-                .iter()
-                .find(|schedule| schedule.job == order.job);
-            let wanted = schedule.filter(|_| !needs_lease || self.runs.has_lease(Instant::now()));
+            let wanted = self.wanted(&state.backups, &order, needs_lease);
             let stage = match (self.stages.remove(&order.job), wanted) {
                 (Some(Stage::Running(running)), _) => running.follow(site, &order, wanted.is_some()),
                 (Some(ended @ Stage::Ended(..)), Some(_)) => ended,
@@ -147,6 +144,17 @@ impl Processes {
                 self.stages.insert(order.job, stage);
             }
         }
+    }
+
+    /// The schedule of a run that may go on.
+    pub(super) fn wanted<'a>(
+        &self,
+        backups: &'a Backups,
+        order: &BackupOrder,
+        needs_lease: bool,
+    ) -> Option<&'a BackupSchedule> {
+        let schedule = backups.schedules.iter().find(|one| one.job == order.job);
+        schedule.filter(|_| !needs_lease || self.runs.has_lease(Instant::now()))
     }
 
     fn start(&self, schedule: &BackupSchedule, only_prunes: bool) -> io::Result<Running> {

@@ -208,6 +208,8 @@ fn the_run_of_a_silent_node_is_repeated_only_after_its_lease() {
     world.after(2);
     world.links[1] = Link::LosesAnswers;
     for second in 1..=SILENCE.as_secs() {
+        // A round without a majority does not begin the wait again.
+        world.has_majority = second != LEASE.as_secs();
         assert_eq!(world.after(1), ["", "a", ""]);
         assert_eq!(world.runs[1].has_lease(world.at), second < LEASE.as_secs());
     }
@@ -231,6 +233,18 @@ fn a_late_request_and_a_leader_without_a_majority_start_nothing() {
         assert_eq!(world.after(1), ["", "a", ""]);
     }
     assert!(!world.runs[1].has_lease(world.at));
+}
+
+#[test]
+fn a_run_needs_its_schedule_and_in_a_cluster_a_lease() {
+    let mut world = World::new(["a", "", ""]);
+    world.after(LONG_SECONDS);
+    let (runs, known) = (&world.runs[0], &*world.state.backups);
+    let (processes, order) = (Processes::new(runs.clone()), runs.orders().remove(0));
+    let goes_on = |known: &Backups, needs_lease: bool| processes.wanted(known, &order, needs_lease).is_some();
+    assert!(goes_on(known, true) && !goes_on(&Backups::default(), true));
+    runs.revoke();
+    assert!(!goes_on(known, true) && goes_on(known, false));
 }
 
 #[test]
