@@ -361,6 +361,9 @@ impl Repository {
         summary.total_files_processed = files.nodes.len() as u64;
         summary.total_bytes_processed = files.nodes.values().map(|node| node.meta.size).sum();
         summary.backup_end = Zoned::now();
+        let end = summary.backup_end.timestamp();
+        summary.backup_duration = end.duration_since(summary.backup_start.timestamp()).as_secs_f64();
+        summary.total_duration = end.duration_since(time).as_secs_f64();
         snapshot.summary = Some(summary);
         let sealed = self.cipher.seal_json(&snapshot)?;
         snapshot.id = hash(&sealed).into();

@@ -124,12 +124,23 @@ impl<'a> Packer<'a> {
         self.index.backend.write(FileType::Pack, &entry.id, &bytes)?;
         self.index.backend.run().packs.insert(entry.id);
         self.size.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        for IndexBlob { location, .. } in &entry.blobs {
+        for IndexBlob { location, tpe, .. } in &entry.blobs {
             let plain = location
                 .uncompressed_length
                 .map_or(location.length, NonZeroU32::get);
-            written.summary.data_added += u64::from(plain);
-            written.summary.data_added_packed += u64::from(location.length);
+            let (plain, packed) = (u64::from(plain), u64::from(location.length));
+            let summary = &mut written.summary;
+            summary.data_added += plain;
+            summary.data_added_packed += packed;
+            if *tpe == BlobType::Data {
+                summary.data_blobs += 1;
+                summary.data_added_files += plain;
+                summary.data_added_files_packed += packed;
+            } else {
+                summary.tree_blobs += 1;
+                summary.data_added_trees += plain;
+                summary.data_added_trees_packed += packed;
+            }
         }
         written.unindexed.packs.push(entry);
         let parts: usize = written.unindexed.packs.iter().map(|pack| pack.blobs.len()).sum();
