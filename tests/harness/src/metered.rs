@@ -102,6 +102,10 @@ impl Metered {
     pub fn shrink_to(&self, bytes: u64) -> u64 {
         let (mut last, mut since) = (0, Instant::now());
         wait_slowly(Duration::from_secs(3600), "deleted snapshots are merged", || {
+            // A status crosses the network, so frequent ones would make slow work look expensive.
+            for device in &self.devices {
+                device.counts_at_rest();
+            }
             let status = self.cluster.status(1);
             let now = <[u64; 3]>::try_from(taken(&status)).ok()?.iter().sum();
             let is_merging = each(&status["volumes"]).any(|volume| volume["past"]["freeing"] == true);

@@ -7,6 +7,10 @@ use crate::{Cost, Job, Metered, Plan};
 const MIB: u64 = 192;
 const BYTES: u64 = MIB << 20;
 const BLOCKS: u64 = BYTES >> 12;
+/// The volume for backups is smaller, because they take most of the time.
+const BACKUP_BYTES: u64 = 32 << 20;
+const FILL: &str = "rw=write bs=1M iodepth=4 end_fsync=1";
+const TRIM: &str = "rw=trim bs=16M";
 
 /// The counts of a volume in two copies, on devices with a volatile cache.
 #[derive(Debug)]
@@ -35,15 +39,15 @@ impl Upkeep {
         let nodes = Metered::start(plan, 4 << 30, true)?;
         let socket = nodes.create("v", BYTES);
         let run = |options: &str| Job(format!("{options} size={BYTES}")).prepare_volume(&socket);
-        let trim = || run("rw=trim bs=16M");
+        let trim = || run(TRIM);
         let read = || nodes.cost(MIB, || run("rw=read bs=1M"));
-        let fill = || run("rw=write bs=1M iodepth=4 end_fsync=1");
+        let fill = || run(FILL);
         let change = |blocks: u64, seed: u64| {
-            run(&format!(
-                "rw=randwrite bs=4k iodepth=8 number_ios={blocks} randseed={seed} end_fsync=1"
-            ));
+            format!("rw=randwrite bs=4k iodepth=8 number_ios={blocks} randseed={seed} end_fsync=1")
         };
-        let share_freed = || 1.0 - nodes.shrink_to(0) as f64 / (2 * BYTES) as f64;
+        let share_freed = |bytes: u64, others: u64| {
+            1.0 - (nodes.shrink_to(2 * others) - 2 * others) as f64 / (2 * bytes) as f64
+        };
 
         // The first request to a chunk waits until its replicas are created.
         run("rw=read:1020k bs=4k number_ios=192");
@@ -52,7 +56,7 @@ impl Upkeep {
         let mut freed = 0.0;
         let discard = nodes.cost(MIB, || {
             trim();
-            freed = share_freed();
+            freed = share_freed(BYTES, 0);
         });
 
         fill();
@@ -60,7 +64,7 @@ impl Upkeep {
         let mut merge = None;
         for night in 1..=nights {
             nodes.run(1, "snapshot take v night");
-            change(BLOCKS / 50, night);
+            run(&change(BLOCKS / 50, night));
             merge = Some(nodes.cost(BLOCKS / 50, || {
                 nodes.run(1, "snapshot delete v night");
                 assert_eq!(
@@ -72,11 +76,14 @@ impl Upkeep {
         }
         let read_merged = read();
 
-        nodes.back_up(1, "v");
-        change(BLOCKS / 1000, nights + 1);
-        let backup_mib = nodes.back_up(1, "v") / (BLOCKS / 1000) as f64;
-        trim();
-        nodes.back_up(1, "v");
+        let (socket, changed) = (nodes.create("b", BACKUP_BYTES), (BACKUP_BYTES >> 12) / 1000);
+        let back_up_after = |options: &str| {
+            Job(format!("{options} size={BACKUP_BYTES}")).prepare_volume(&socket);
+            nodes.back_up(1, "b")
+        };
+        back_up_after(FILL);
+        let backup_mib = back_up_after(&change(changed, 1)) / changed as f64;
+        back_up_after(TRIM);
         Some(Upkeep {
             discard_unwritten,
             discard,
@@ -85,7 +92,7 @@ impl Upkeep {
             read_merged,
             merge: merge.expect("there should be a night"),
             backup_mib,
-            freed_with_backups: share_freed(),
+            freed_with_backups: share_freed(BACKUP_BYTES, BYTES),
         })
     }
 }
