@@ -27,6 +27,8 @@ pub const PART_MIN: u32 = DEPTH_MIN * COST_BYTES;
 const DEPTH_MAX: u32 = 1 << 15;
 /// Requests may take one and a half times as long as at the lowest depth, and so much more.
 const SLACK_US: u64 = 200;
+/// A larger part ends with the slowest of its many pieces, which says little of queues. It may take 2.25 times as long.
+const WIDE_BYTES: u32 = 128 << 10;
 /// A quiet volume counts as in use for so long after its last request. Other nodes hear of it within a second.
 const HOLD_US: u64 = 3_000_000;
 /// The latency at the lowest depth is measured anew in each such period of the wall clock. So all volumes do it at about the same
@@ -100,6 +102,8 @@ fn cost(request: &Request) -> u32 {
 struct Samples {
     count: u64,
     sum_us: u64,
+    /// Those above [`WIDE_BYTES`].
+    wide: u64,
 }
 
 /// How much a volume may have in flight beside quiet ones.
@@ -147,8 +151,10 @@ impl Share {
         self.stalls = 0;
         self.is_draining &= others >= self.depth;
         if matches!(kind, Kind::In | Kind::Out) && begun_us >= self.since_us && !self.is_draining {
-            let samples = &mut self.samples[2 * usize::from(kind == Kind::Out) + usize::from(len > COST_BYTES)];
+            let samples =
+                &mut self.samples[2 * usize::from(kind == Kind::Out) + usize::from(len > COST_BYTES)];
             samples.count += 1;
+            samples.wide += u64::from(len > WIDE_BYTES);
             samples.sum_us += now_us - begun_us;
         }
     }
@@ -178,12 +184,14 @@ impl Share {
 
     /// Sets the depth from the latencies of this step.
     fn adjust(&mut self, now_us: u64, peak: u32, is_used_up: bool) {
-        let (mut known, mut unknown, mut took_us, mut lowest_us) = (0, 0, 0, 0);
+        let (mut known, mut unknown, mut took_us, mut lowest_us, mut allowed_us) = (0, 0, 0, 0, 0);
         for (lowest, samples) in self.lowest_us.into_iter().zip(self.samples) {
             if let Some(lowest) = lowest {
                 known += samples.count;
                 took_us += samples.sum_us;
                 lowest_us += samples.count * lowest;
+                allowed_us += samples.count * (lowest * 3 / 2 + SLACK_US)
+                    + samples.wide * (lowest * 3 / 4).saturating_sub(SLACK_US);
             } else {
                 unknown += samples.count;
             }
@@ -193,13 +201,25 @@ impl Share {
         }
         let waits = took_us > lowest_us * 5 / 4;
         // Whole requests may leave a part of the depth unused. If they wait already, that part must not add up to one more.
-        let used = if waits && is_used_up { self.depth.min(peak) } else { self.depth };
+        let used = if waits && is_used_up {
+            self.depth.min(peak)
+        } else {
+            self.depth
+        };
         // A depth that is not used does not grow, so a burst gains nothing.
         let most = if is_used_up { 2 * self.depth } else { self.depth };
         // Little's law.
-        let fitting = u64::from(used) * (lowest_us * 3 / 2 + known * SLACK_US) / took_us.max(1);
-        let next = if took_us <= lowest_us * 9 / 8 { most } else { fitting.min(most.into()) as u32 };
-        let harmless = if waits { self.harmless / 2 } else { self.depth.min(peak) };
+        let fitting = u64::from(used) * allowed_us / took_us.max(1);
+        let next = if took_us <= lowest_us * 9 / 8 {
+            most
+        } else {
+            fitting.min(most.into()) as u32
+        };
+        let harmless = if waits {
+            self.harmless / 2
+        } else {
+            self.depth.min(peak)
+        };
         let least = std::mem::replace(&mut self.harmless, harmless);
         self.begin_step(next.max(least), now_us);
     }
@@ -291,7 +311,13 @@ impl Gate {
     #[inline]
     pub fn end_part(&mut self, request: &Request, len: u32, begun_us: u64, now_us: u64) {
         if let Some(share) = &mut self.share {
-            share.sample(request.kind, len, self.in_flight - cost(request), begun_us, now_us);
+            share.sample(
+                request.kind,
+                len,
+                self.in_flight - cost(request),
+                begun_us,
+                now_us,
+            );
         }
     }
 

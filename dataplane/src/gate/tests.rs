@@ -41,7 +41,10 @@ struct Load {
 
 const QUIET: Load = load(4096, 1);
 /// About one request a second, at changing distances from the ticks.
-const RARE: Load = Load { think_us: 987_650, ..QUIET };
+const RARE: Load = Load {
+    think_us: 987_650,
+    ..QUIET
+};
 
 const fn load(len: u32, depth: usize) -> Load {
     Load {
@@ -101,11 +104,25 @@ fn run(Device(channels, fixed, per_block, quirk): Device, loads: &[Load], is_fai
             *channel
         };
         let ends = (0..len.div_ceil(1 << 16)).map(piece).max().unwrap();
-        Reverse(Part { ends, begun: now, len, left: left - len, whole })
+        Reverse(Part {
+            ends,
+            begun: now,
+            len,
+            left: left - len,
+            whole,
+        })
     };
     let mut guests: Vec<_> = loads
         .iter()
-        .map(|load| (load, Gate::default(), BinaryHeap::<Reverse<Part>>::new(), 0, Vec::new()))
+        .map(|load| {
+            (
+                load,
+                Gate::default(),
+                BinaryHeap::<Reverse<Part>>::new(),
+                0,
+                Vec::new(),
+            )
+        })
         .collect();
     guests
         .iter_mut()
@@ -124,8 +141,16 @@ fn run(Device(channels, fixed, per_block, quirk): Device, loads: &[Load], is_fai
                     *wakes = now + load.think_us;
                 }
             }
-            let Load { len, depth, .. } = if now < START + load.light_us { QUIET } else { **load };
-            while flying.len() < depth && now >= *wakes && now / load.burst_us % 2 == 0 && gate.is_open(now, 0) {
+            let Load { len, depth, .. } = if now < START + load.light_us {
+                QUIET
+            } else {
+                **load
+            };
+            while flying.len() < depth
+                && now >= *wakes
+                && now / load.burst_us % 2 == 0
+                && gate.is_open(now, 0)
+            {
                 gate.pass(&request(len), now, &mut 0);
                 gate.begin(&request(len));
                 flying.push(next_part(gate, now, (now, len), len));
@@ -173,6 +198,84 @@ fn a_quiet_guest_stays_fast_and_a_busy_one_keeps_half_of_its_rate() {
 fn beside_rare(device: Device, busy: Load) -> (u64, u64) {
     let both = run(device, &[RARE, busy], true);
     (100 * both[1].0 / run(device, &[busy], true)[0].0, both[0].1)
+}
+
+#[test]
+fn where_nothing_queues_a_busy_guest_keeps_95_percent() {
+    let rare_and_large = Load {
+        think_us: 200_000,
+        ..load(1 << 20, 1)
+    };
+    for quirk in [Quirk::None, Quirk::Jitter, Quirk::Pauses] {
+        for busy in [load(4096, 64), load(1 << 20, 1), load(1 << 20, 4), rare_and_large] {
+            let (kept, _) = beside_rare(Device(128, 10_000, 0, quirk), busy);
+            assert!(kept >= 95, "{quirk:?} {busy:?}: {kept}");
+        }
+    }
+}
+
+#[test]
+fn on_a_saturated_device_it_keeps_95_percent_and_rare_requests_stay_fast() {
+    let array = Device(24, 8_000, 20, Quirk::Jitter);
+    for (device, busy) in [
+        (NVME, load(4096, 256)),
+        (NVME, load(1 << 20, 32)),
+        (SATA, load(4096, 256)),
+        (array, load(4096, 256)),
+        (array, load(1 << 20, 8)),
+    ] {
+        let bound = 3 * run(device, &[RARE], true)[0].1 + 500;
+        let (kept, longest) = beside_rare(device, busy);
+        assert!(
+            kept >= 95 && longest <= bound,
+            "{device:?} {busy:?}: {kept}, {longest}, {bound}"
+        );
+        assert!(
+            run(device, &[RARE, busy], false)[0].1 > bound,
+            "{device:?} {busy:?} does no harm"
+        );
+    }
+}
+
+/// Only long queues would keep all of them at work.
+#[test]
+fn on_separate_disks_short_queues_cost_a_part_of_the_rate() {
+    let disks = Device(24, 8_000, 20, Quirk::Separate);
+    for (busy, least) in [
+        (load(4096, 64), 70),
+        (load(1 << 20, 1), 75),
+        (load(1 << 20, 4), 30),
+    ] {
+        let (kept, _) = beside_rare(disks, busy);
+        assert!(kept >= least, "{busy:?}: {kept}");
+    }
+}
+
+#[test]
+fn large_requests_are_not_judged_by_the_latency_of_small_ones() {
+    let (kept, _) = beside_rare(
+        NVME,
+        Load {
+            light_us: 5_000_000,
+            ..load(1 << 20, 4)
+        },
+    );
+    assert!(kept >= 90, "{kept}");
+}
+
+#[test]
+fn one_slow_step_does_not_narrow_but_a_lasting_queue_does() {
+    let mut share = Share {
+        depth: 64,
+        lowest_us: [Some(10_000); CLASSES],
+        ..Share::default()
+    };
+    let depths = [10_000, 90_000, 90_000, 90_000].map(|took_us| {
+        (0..SAMPLES_MIN).for_each(|_| share.sample(Kind::In, 4096, 0, 0, took_us));
+        share.tick(0, 0, 64, true);
+        share.depth
+    });
+    assert_eq!(depths, [128, 64, 32, 16]);
 }
 
 #[test]
@@ -264,10 +367,4 @@ fn requests_that_hang_do_not_close_the_gate_for_good() {
         gate.is_open(tick, 0)
     });
     assert_eq!(opens, Some(8));
-}
-
-#[test]
-fn beside_one_request_a_second_a_busy_guest_keeps_95_percent() {
-    assert!(beside_rare(NVME, load(4096, 64)).0 >= 95);
-    let _ = [Quirk::Jitter, Quirk::Pauses, Quirk::Separate];
 }

@@ -361,7 +361,9 @@ impl Shard {
         let op = &self.ops.slots[id as usize];
         if let Some(volume) = self.volumes.get_mut(op.volume) {
             volume.names.end();
-            volume.gate.end_part(&op.request, op.len, op.window_us, self.clock.now_us());
+            volume
+                .gate
+                .end_part(&op.request, op.len, op.window_us, self.clock.now_us());
             volume.gate.end(&op.request);
         }
         self.ops.slots[id as usize].state = State::Free;
