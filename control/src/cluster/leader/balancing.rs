@@ -15,6 +15,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use unibody_dataplane::ids::CHUNK;
 use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
@@ -47,7 +48,21 @@ impl Window {
         self.copied.retain(|(at, _)| now.duration_since(*at) < RECENT);
         self.copied.push((now, self.replaced.difference(&before).count()));
         let copied: usize = self.copied.iter().map(|(_, count)| count).sum();
-        plan_within(state, observed, &self.replaced, (2 * copied).clamp(WINDOW_MIN, WINDOW_MAX))
+        // A crowded disk sheds until its next report, ten plans later. By then it should not have lost more than 5 %.
+        let crowded = observed
+            .usage
+            .crowded
+            .iter()
+            .filter_map(|disk| state.disks.get(disk));
+        let window = crowded
+            .map(|disk| (disk.bytes / 200 / CHUNK) as usize)
+            .fold(2 * copied, usize::min);
+        plan_within(
+            state,
+            observed,
+            &self.replaced,
+            window.clamp(WINDOW_MIN, WINDOW_MAX),
+        )
     }
 }
 
@@ -62,18 +77,26 @@ fn replaced(state: &State, observed: &ObservedState) -> BTreeSet<Replaced> {
     BTreeSet::from_iter(balance::finished(state, &observed.usage, is_ready))
 }
 
-fn plan_within(state: &State, observed: &ObservedState, replaced: &BTreeSet<Replaced>, window: usize) -> Vec<Command> {
+fn plan_within(
+    state: &State,
+    observed: &ObservedState,
+    replaced: &BTreeSet<Replaced>,
+    window: usize,
+) -> Vec<Command> {
     let mut planned = Planned {
         after: Cow::Borrowed(state),
         commands: Vec::new(),
     };
-    planned.add(replaced.iter().cloned(), |name, generation, config, disk, chunks| Command::RemoveReplicas {
-        name,
-        generation,
-        config,
-        disk: disk.0,
-        chunks,
-    });
+    planned.add(
+        replaced.iter().cloned(),
+        |name, generation, config, disk, chunks| Command::RemoveReplicas {
+            name,
+            generation,
+            config,
+            disk: disk.0,
+            chunks,
+        },
+    );
     if !is_healthy(state, observed) {
         return planned.commands;
     }
@@ -109,8 +132,13 @@ fn plan_within(state: &State, observed: &ObservedState, replaced: &BTreeSet<Repl
 fn moving_only_copies(state: &State) -> usize {
     let counts = state.volumes.counts();
     let changing = counts.unhealthy.keys().filter_map(|name| state.volumes.get(name));
-    let lists = changing.filter(|volume| volume.mirror == 1).flat_map(|volume| volume.chunks.lists());
-    lists.filter(|(slots, _)| slots.len() > 1).map(|(_, chunks)| chunks as usize).sum()
+    let lists = changing
+        .filter(|volume| volume.mirror == 1)
+        .flat_map(|volume| volume.chunks.lists());
+    lists
+        .filter(|(slots, _)| slots.len() > 1)
+        .map(|(_, chunks)| chunks as usize)
+        .sum()
 }
 
 /// Brings a chunk to its owner's node, together with the moves that keep the disks equally full. None of those may take a
@@ -124,8 +152,7 @@ fn follow(state: &State, observed: &ObservedState) -> Vec<Command> {
         planned.shift(vec![shift]);
         planned.shift(balance::plan(&planned.after, &observed.usage, WINDOW_MIN - 1));
         let after = &*planned.after;
-        let takes_local =
-            |(name, _, disk): Replaced| balance::is_local(after, &after.volumes[&name], disk);
+        let takes_local = |(name, _, disk): Replaced| balance::is_local(after, &after.volumes[&name], disk);
         let is_stable = balance::plan(after, &observed.usage, 1).is_empty()
             && !balance::finished(after, &observed.usage, |_| true)
                 .into_iter()
@@ -148,7 +175,9 @@ struct Planned<'a> {
 
 impl Planned<'_> {
     fn shift(&mut self, shifts: Vec<balance::Shift>) {
-        let items = shifts.into_iter().map(|shift| (shift.volume, (shift.chunk, shift.to.0), shift.from));
+        let items = shifts
+            .into_iter()
+            .map(|shift| (shift.volume, (shift.chunk, shift.to.0), shift.from));
         self.add(items, |name, generation, config, from, to| Command::AddReplicas {
             name,
             generation,

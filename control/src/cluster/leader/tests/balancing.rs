@@ -137,12 +137,23 @@ fn empty_replicas_move_at_more_than_a_hundred_a_second_in_few_commands() {
     let moving = windows(&mut state, &observed(&report(&[])), 4, &[usize::MAX; 10]);
     assert_eq!((moving.iter().max(), moving[9]), (Some(&WINDOW_MAX), 0));
     assert!((1_150..=1_200).contains(&replicas_on(&state, 4)), "{moving:?}");
-    assert_eq!(moving.iter().sum::<usize>(), replicas_on(&state, 4), "none has moved in vain");
+    assert_eq!(
+        moving.iter().sum::<usize>(),
+        replicas_on(&state, 4),
+        "none has moved in vain"
+    );
 }
 
 #[test]
 fn no_more_moves_begin_than_the_owners_copy_in_four_seconds() {
-    let moving = |rates: &[usize]| windows(&mut cluster_of(900, 2, 1 << 40), &observed(&report(&[])), 4, rates);
+    let moving = |rates: &[usize]| {
+        windows(
+            &mut cluster_of(900, 2, 1 << 40),
+            &observed(&report(&[])),
+            4,
+            rates,
+        )
+    };
     assert_eq!(moving(&[1; 6]), [WINDOW_MIN; 6]);
     assert_eq!(moving(&[10; 6])[3..], [40; 3]);
     assert_eq!(moving(&[99, 99, 1, 1, 1, 1]), [8, 16, 48, 47, 46, 45]);
@@ -162,6 +173,18 @@ fn a_new_disk_gets_no_more_between_two_reports_than_would_fit_fully_written() {
     let mut state = cluster_of(600, 2, 4 << 30);
     windows(&mut state, &observed(&report(&[])), 4, &[usize::MAX; 6]);
     assert_eq!(replicas_on(&state, 4), 64 * 95 / 100);
+}
+
+#[test]
+fn a_small_crowded_disk_is_not_emptied_between_two_reports() {
+    let (mut state, crowded) = (
+        cluster_of(600, 2, 64 << 30),
+        observed(&report(&[(1, "online", 4)])),
+    );
+    assert_eq!(
+        windows(&mut state, &crowded, 4, &[usize::MAX; 4]),
+        [WINDOW_MIN; 4]
+    );
 }
 
 #[test]
