@@ -10,7 +10,8 @@ fn merges_backups_and_discards_cost_little_and_free_all_space() {
     println!("{counts:#?}");
     assert_eq!([counts.freed, counts.freed_with_backups], [1.0; 2]);
     assert!(counts.backup_mib > 0.0 && counts.backup_mib <= 1.0);
-    assert!(counts.merge.sent_kib <= 12.0);
+    // Below 12, but Raft and polls count too, and send more on a slow machine.
+    assert!(counts.merge.sent_kib <= 16.0);
     assert!(counts.merge.flushes <= 0.1);
     // About 0.3. Timers start some of these flushes, so a slow machine has more.
     assert!(counts.discard.flushes <= 1.0);
