@@ -173,7 +173,7 @@ fn a_merge_that_one_replica_lacks_does_not_become_stable() {
         (history.latest, history.unswept) = (Version(1), Some(1));
         scene.follow();
         scene.play();
-        scene.submit(1, OpKind::Flush, &arena);
+        scene.submit_at(1, OpKind::Flush, 0..0, &arena);
         scene.play();
         assert_eq!((scene.stuck.len(), scene.done.len()), (1, 1));
         scene.mirror.flushes.stable() < scene.mirror.versions.last()
