@@ -438,6 +438,13 @@ impl Head {
         put(&mut self.place, 8, &chunk.incarnation.to_le_bytes());
     }
 
+    /// Names an extent, and its blocks that follow as data.
+    pub(super) fn put_blocks(&mut self, chunk: &ChunkRef, extent: u16, blocks: BlockMask) {
+        self.put_chunk(chunk);
+        put(&mut self.place, 12, &extent.to_le_bytes());
+        put(&mut self.place, 14, &blocks.to_le_bytes());
+    }
+
     pub(super) fn extent(&self) -> Result<u16, FrameError> {
         let extent = u16_at(&self.place, 12);
         (usize::from(extent) < EXTENTS_PER_CHUNK)

@@ -67,9 +67,7 @@ pub fn encode_request(
             write,
             data: payload,
         } => {
-            head.put_chunk(chunk);
-            put(&mut head.place, 12, &extent.to_le_bytes());
-            put(&mut head.place, 14, &write.to_le_bytes());
+            head.put_blocks(chunk, *extent, *write);
             put_image(meta, image);
             put(meta, IMAGE, &epoch.0.to_le_bytes());
             put(meta, IMAGE + 8, &older.0.to_le_bytes());
@@ -152,9 +150,7 @@ pub fn encode_request(
             write,
             data: payload,
         } => {
-            head.put_chunk(chunk);
-            put(&mut head.place, 12, &extent.to_le_bytes());
-            put(&mut head.place, 14, &write.to_le_bytes());
+            head.put_blocks(chunk, *extent, *write);
             put_image(meta, image);
             len = IMAGE;
             // The other fields mean nothing in epoch zero.
