@@ -123,6 +123,8 @@ pub struct Client {
     asked: Vec<Asked>,
     free: Vec<u32>,
     disks: Box<[FarDisk]>,
+    /// No disk from this number on was ever announced.
+    disks_end: usize,
     /// Round-robin queue of the disks with requests to send.
     round: VecDeque<u16>,
     /// Requests in the batch.
@@ -153,6 +155,7 @@ impl Client {
             asked: Vec::with_capacity(4096),
             free: Vec::with_capacity(4096),
             disks: (0..DISKS_MAX).map(|_| FarDisk::default()).collect(),
+            disks_end: 0,
             round: VecDeque::with_capacity(DISKS_MAX),
             sending: Vec::with_capacity(FRAMES_MAX),
             ending: Vec::new(),
@@ -178,7 +181,7 @@ impl Client {
     /// the open connection, and all abandoned requests to it have been answered.
     pub fn disks(&self) -> impl Iterator<Item = (&Notice, u32)> {
         let open = self.welcome;
-        self.disks
+        self.disks[..self.disks_end]
             .iter()
             .filter(move |disk| open && disk.cancelled == 0)
             .filter_map(|disk| Some((disk.notice.as_ref()?, disk.stay)))
@@ -630,6 +633,7 @@ impl Client {
 
     /// The peer has announced one of its disks, as up or down.
     fn announced(&mut self, notice: Notice, out: &mut Vec<Effect>) {
+        self.disks_end = self.disks_end.max(usize::from(notice.disk) + 1);
         let far = &mut self.disks[usize::from(notice.disk)];
         far.fresh = true;
         if !notice.up {
