@@ -17,6 +17,7 @@ use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
 use crate::store::{Position, Store};
 use crate::wire::handshake::Peer;
+use crate::wire::lane::Lane;
 
 /// A message in a reactor's mailbox.
 pub(crate) enum Message {
@@ -80,9 +81,9 @@ pub(crate) enum Command {
     StopQueue(QueueKey, Return),
     /// Create a link for requests to a node's disks.
     AddNode(NodeId, mpsc::Sender<io::Result<()>>),
-    Dialed(OwnedFd, Peer),
-    /// An accepted connection, with the number of the peer's reactor that dialed.
-    Accepted(OwnedFd, Peer, u16),
+    Dialed(OwnedFd, Peer, Lane),
+    /// An accepted connection, with the result of [`Lane::asked`].
+    Accepted(OwnedFd, Peer, Lane, u16),
     ForgetNode(NodeId),
     Disconnect(NodeId),
     Limit(VolumeIndex, crate::gate::Limit),
@@ -231,8 +232,8 @@ pub enum Event {
     Dial {
         /// To which node.
         node: NodeId,
-        /// For which reactor of this node.
-        reactor: u16,
+        /// For which link.
+        lane: Lane,
         /// Why the last connection ended.
         reason: String,
     },

@@ -5,6 +5,7 @@ use crate::ids::{DiskIndex, NodeId, VolumeIndex};
 use crate::mirror::MirrorStatus;
 use crate::store::StoreStats;
 use crate::wire::LinkCounts;
+use crate::wire::lane::Lane;
 
 /// The status of one reactor.
 #[derive(Debug, Default)]
@@ -40,6 +41,8 @@ pub struct ReactorStats {
     pub requests: u64,
     /// Reads that went straight to a disk.
     pub direct_reads: u64,
+    /// Requests to its disks that came through its mailbox.
+    pub mailed: u64,
     /// Requests answered with an error.
     pub errors: u64,
     /// Bytes copied from guest memory into private memory (once per write).
@@ -74,8 +77,8 @@ pub struct DeviceWork {
 pub struct LinkStatus {
     /// The node at the other end.
     pub node: NodeId,
-    /// The client's reactor: on this node if `asks` is set, otherwise on the peer.
-    pub reactor: u16,
+    /// Its reactor is on this node if `asks` is set, otherwise on the peer.
+    pub lane: Lane,
     /// This end is the client, which sends the requests.
     pub asks: bool,
     /// There is a connection.

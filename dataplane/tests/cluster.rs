@@ -25,7 +25,7 @@ use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{
-    DiskIndex, DiskService, DiskUp, Event, LinkStatus, Plane, QueueKey, VolumeIndex, reactor_params,
+    DiskIndex, DiskService, DiskUp, Event, Lane, LinkStatus, Plane, QueueKey, VolumeIndex,
 };
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
 use unibody_dataplane::wire::handshake::{
@@ -85,6 +85,8 @@ pub(crate) fn shake_hands(socket: &mut TcpStream, mut handshake: Handshake) -> R
 pub(crate) struct Cluster {
     /// New connections are not encrypted.
     pub(crate) is_plain: AtomicBool,
+    /// New connections are accepted as if one end were a release without lanes.
+    pub(crate) has_no_lanes: AtomicBool,
     /// The address of each node.
     pub(crate) addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     pub(crate) config: Mutex<VolumeConfig>,
@@ -125,6 +127,7 @@ impl Cluster {
         };
         Arc::new(Cluster {
             is_plain: false.into(),
+            has_no_lanes: false.into(),
             addresses: Mutex::default(),
             config: Mutex::new(config),
             changes: Mutex::default(),
@@ -231,7 +234,10 @@ impl Node {
                         let shake = Handshake::listen(local, &[(Purpose::Data, [0; PARAMS])]);
                         let outcome = shake_hands(&mut socket, shake);
                         handshakes.count(&outcome);
-                        if let (Ok(peer), Some(plane)) = (outcome, plane.upgrade()) {
+                        if let (Ok(mut peer), Some(plane)) = (outcome, plane.upgrade()) {
+                            if cluster.has_no_lanes.load(Ordering::SeqCst) {
+                                peer.params[2..].fill(0);
+                            }
                             plane.accept(socket, cluster.encrypt(peer, false)).ok();
                         }
                     });
@@ -250,11 +256,11 @@ impl Node {
                                 plane.decided(index, outcome);
                             }
                         }
-                        Event::Dial { node, reactor, .. } => {
+                        Event::Dial { node, lane, .. } => {
                             let (plane, stopped, cluster) =
                                 (plane.clone(), Arc::clone(&stopped), Arc::clone(&cluster));
                             std::thread::spawn(move || {
-                                dial(&plane, &stopped, &cluster, id, incarnation, node, reactor)
+                                dial(&plane, &stopped, &cluster, id, incarnation, node, lane)
                             });
                         }
                         _ => {}
@@ -344,7 +350,7 @@ fn dial(
     id: u64,
     incarnation: Incarnation,
     node: NodeId,
-    reactor: u16,
+    lane: Lane,
 ) {
     while !stopped.load(Ordering::SeqCst) {
         let Some(plane) = plane.upgrade() else { return };
@@ -354,9 +360,9 @@ fn dial(
             && let Ok(mut socket) = TcpStream::connect(address)
             && let Ok(peer) = shake_hands(
                 &mut socket,
-                Handshake::dial(local, Purpose::Data, reactor_params(reactor), Some(node)),
+                Handshake::dial(local, Purpose::Data, lane.params(), Some(node)),
             )
-            && plane.dialed(socket, cluster.encrypt(peer, true), reactor).is_ok()
+            && plane.dialed(socket, cluster.encrypt(peer, true), lane).is_ok()
         {
             return;
         }

@@ -3,10 +3,11 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use unibody_dataplane::ids::DiskUuid;
-use unibody_dataplane::plane::{DiskIndex, reactor_params};
+use unibody_dataplane::plane::{DiskIndex, Lane};
 use unibody_dataplane::wire::handshake::{
     self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
 };
@@ -203,7 +204,7 @@ fn bytes_that_are_changed_repeated_or_dropped_on_the_way_lose_no_write() {
 fn intruder(to: &Node, secret: &str) -> Result<(TcpStream, handshake::Peer), HandshakeError> {
     let mut socket = TcpStream::connect(to.address).unwrap();
     let local = local(9, Incarnation(9), secret);
-    let shake = Handshake::dial(local, Purpose::Data, reactor_params(0), None);
+    let shake = Handshake::dial(local, Purpose::Data, Lane::default().params(), None);
     let peer = crate::cluster::shake_hands(&mut socket, shake)?;
     Ok((socket, peer))
 }
@@ -212,7 +213,7 @@ fn intruder(to: &Node, secret: &str) -> Result<(TcpStream, handshake::Peer), Han
 fn an_invalid_message_ends_only_its_own_connection() {
     use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
     let cluster = Cluster::new(SIZE, &uuids(2));
-    cluster.is_plain.store(true, std::sync::atomic::Ordering::SeqCst);
+    cluster.is_plain.store(true, Ordering::SeqCst);
     let nodes = nodes(&cluster, 2, 1);
     let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     let frame = |peer: &handshake::Peer, kind: Kind, change: &dyn Fn(&mut Head)| {
@@ -368,4 +369,114 @@ fn a_remote_disk_that_does_not_answer_is_abandoned_and_used_again_later() {
     client.flush();
     lose_disk(&nodes[0]);
     client.verify();
+}
+
+/// Starts node 2 with empty disks 2 and 3. If it has several reactors, they are on different ones.
+fn peer_with_two_disks(cluster: &std::sync::Arc<Cluster>, reactors: usize, boot: u128) -> Node {
+    let node = Node::start(2, cluster, reactors);
+    for disk in [2, 3] {
+        let (up, service) = memory_disk(disk, u128::from(disk), boot);
+        node.plane.add_disk(up, service).unwrap();
+    }
+    node
+}
+
+/// How many requests have passed a mailbox of the node.
+fn mailed(node: &Node) -> u64 {
+    node.plane.status().iter().map(|shard| shard.reactor.mailed).sum()
+}
+
+#[test]
+fn lanes_pass_no_mailbox_and_follow_a_peer_through_its_restarts() {
+    let cluster = Cluster::new(SIZE, &uuids(3));
+    let owner = nodes(&cluster, 1, 1).remove(0);
+    let mut peer = peer_with_two_disks(&cluster, 2, 7);
+    owner.plane.add_node(peer.id).unwrap();
+    let (_device, mut client) = serve(&owner, &cluster, 3);
+    // More reactors, fewer, a release without lanes, and the upgrade from it.
+    for (boot, reactors, lanes) in [(8, 3, 3), (9, 2, 2), (10, 2, 1), (11, 2, 2)] {
+        peer.kill();
+        cluster.has_no_lanes.store(lanes == 1, Ordering::SeqCst);
+        peer = peer_with_two_disks(&cluster, reactors, boot);
+        wait_until("the new disks are in sync", || {
+            client.load(true, 1, 1);
+            let config = cluster.config.lock().unwrap();
+            config.chunks[0].iter().filter(|slot| slot.boot.0 == boot).count() == 2
+        });
+        owner.wait_for_sync(3);
+        wait_until("the owner has the peer's lanes", || owner.links().len() == lanes);
+        client.load(true, 100, 1);
+        let used = peer.links().into_iter().filter(|link| link.counts.requests > 0);
+        assert_eq!(used.count(), lanes.min(2));
+        match lanes {
+            1 => assert!(mailed(&peer) >= 100),
+            _ => assert_eq!(mailed(&peer), 0),
+        }
+    }
+    client.flush();
+    lose_disk(&owner);
+    client.verify();
+    assert_eq!(mailed(&peer), 0);
+}
+
+#[test]
+fn lanes_that_break_during_writes_lose_no_data() {
+    let cluster = Cluster::new(SIZE, &uuids(3));
+    let owner = nodes(&cluster, 1, 1).remove(0);
+    let peer = peer_with_two_disks(&cluster, 2, 7);
+    let relay = Relay::start(peer.address);
+    cluster.addresses.lock().unwrap().insert(peer.id, relay.address);
+    owner.plane.add_node(peer.id).unwrap();
+    let (_device, mut client) = serve(&owner, &cluster, 3);
+    for round in 0..10 {
+        relay.cut_after(10_000 + round * 77_777);
+        client.run(200, mix(round as usize, BLOCKS), |_| ());
+    }
+    relay.cut_after(-1);
+    client.flush();
+    assert_eq!(cluster.marked_stale(), 0);
+    let links = owner.links();
+    assert_eq!(
+        links.iter().filter(|link| link.counts.resent > 0).count(),
+        2,
+        "{links:?}"
+    );
+    // Read only from the disk on lane 1.
+    lose_disk(&owner);
+    lose_disk(&peer);
+    client.verify();
+}
+
+#[test]
+fn lanes_share_disks_and_credits_but_an_older_dialer_gets_all() {
+    use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
+    let cluster = Cluster::new(SIZE, &uuids(3));
+    cluster.is_plain.store(true, Ordering::SeqCst);
+    let node = peer_with_two_disks(&cluster, 3, 7);
+    // The disks, lanes and credits that the node announces.
+    let greeting = |params: handshake::Params| {
+        let mut socket = TcpStream::connect(node.address).unwrap();
+        let shake = Handshake::dial(local(9, Incarnation(9), "secret"), Purpose::Data, params, None);
+        let peer = crate::cluster::shake_hands(&mut socket, shake).unwrap();
+        let (mut sequence, mut disks) = (Sequence::new(&peer.key, false), Vec::new());
+        loop {
+            let mut bytes = [0; HEAD];
+            socket.read_exact(&mut bytes).ok()?;
+            let head = Head::decode(&mut sequence, &bytes).unwrap();
+            if head.kind == Kind::Welcome {
+                return Some((disks, head.disk, head.credits));
+            }
+            socket.read_exact(&mut vec![0; head.body as usize]).unwrap();
+            disks.push(head.disk);
+        }
+    };
+    let lane = |number| greeting(Lane { reactor: 0, number }.params());
+    for _ in 0..2 {
+        assert_eq!(greeting([0; handshake::PARAMS]), Some((vec![2, 3], 0, 256)));
+        assert_eq!(lane(0), Some((vec![3], 3, 170)));
+    }
+    assert_eq!(lane(1), Some((vec![], 3, 170)));
+    assert_eq!(lane(2), Some((vec![2], 3, 170)));
+    assert_eq!(lane(3), None);
+    assert_eq!(node.links().len(), 3);
 }

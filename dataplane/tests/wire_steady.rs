@@ -14,6 +14,9 @@ fn requests_with_a_remote_replica_do_not_allocate() {
         return;
     }
     let cluster = Cluster::new(SIZE, &[DiskUuid(1), DiskUuid(2)]);
+    cluster
+        .has_no_lanes
+        .store(true, std::sync::atomic::Ordering::SeqCst);
     let first = Node::start(1, &cluster, 1);
     let second = Node::start(2, &cluster, 2);
     for (node, id) in [(&first, 1), (&second, 2)] {

@@ -40,7 +40,7 @@ use limits::Limits;
 pub(crate) use notices::Notices;
 use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_client::vm_host::VmHost;
-use unibody_dataplane::plane::{Event, Plane, ShardStatus};
+use unibody_dataplane::plane::{Event, Lane, Plane, ShardStatus};
 use unibody_state::{FORMAT_WITH_LOGS, NodeId};
 use volumes::Volumes;
 
@@ -78,7 +78,7 @@ pub(crate) enum Turn {
     /// Take one message from the mailbox.
     Mail,
     /// Connect a reactor to another node.
-    Dial(NodeId, u16),
+    Dial(NodeId, Lane),
 }
 
 /// The agent of one node.
@@ -156,7 +156,7 @@ impl Agent {
         let only_volumes = input.concerns_only_volumes();
         match input {
             Input::Mail => return Turn::Mail,
-            Input::Plane(Event::Dial { node, reactor, .. }) => return Turn::Dial(NodeId(node.0), reactor),
+            Input::Plane(Event::Dial { node, lane, .. }) => return Turn::Dial(NodeId(node.0), lane),
             input => self.handle_input(input),
         }
         match only_volumes {

@@ -6,23 +6,13 @@ use std::net::TcpStream;
 use super::Plane;
 use crate::ids::NodeId;
 use crate::messages::Command;
-use crate::wire::handshake::{PARAMS, Params, Peer};
+use crate::wire::handshake::Peer;
+use crate::wire::lane::Lane;
 use crate::wire::socket;
-
-/// Encodes the handshake parameters of a data connection: the number of the dialing reactor.
-pub fn reactor_params(reactor: u16) -> Params {
-    let mut params = [0; PARAMS];
-    params[..2].copy_from_slice(&reactor.to_le_bytes());
-    params
-}
-
-fn params_reactor(params: &Params) -> u16 {
-    u16::from_le_bytes([params[0], params[1]])
-}
 
 impl Plane {
     /// Creates a link from every reactor to a node, through which volumes reach its disks. Each link emits
-    /// [`Event::Dial`](super::Event::Dial). The node announces its disks itself, and volumes find them by their uuid.
+    /// [`Event::Dial`](super::Event::Dial). The node announces its lanes and disks itself, and volumes find disks by their uuid.
     ///
     /// # Errors
     /// When a reactor has no memory or no room for another link.
@@ -38,9 +28,12 @@ impl Plane {
     ///
     /// # Errors
     /// The socket cannot be configured: its connection has ended already.
-    pub fn dialed(&self, socket: TcpStream, peer: Peer, reactor: u16) -> io::Result<()> {
+    pub fn dialed(&self, socket: TcpStream, peer: Peer, lane: Lane) -> io::Result<()> {
         socket::prepare(&socket)?;
-        self.send(self.owner(reactor), Command::Dialed(socket.into(), peer));
+        self.send(
+            self.owner(lane.reactor),
+            Command::Dialed(socket.into(), peer, lane),
+        );
         Ok(())
     }
 
@@ -48,13 +41,15 @@ impl Plane {
     /// listener's handshake parameters are 32 zero bytes.
     ///
     /// # Errors
-    /// The socket cannot be configured: its connection has ended already.
+    /// The socket cannot be configured: its connection has ended already. Or the peer asks for a lane that this node had
+    /// before a restart with fewer reactors.
     pub fn accept(&self, socket: TcpStream, peer: Peer) -> io::Result<()> {
         socket::prepare(&socket)?;
-        let reactor = params_reactor(&peer.params);
+        let reactors = self.ports.len();
+        let (lane, lanes) = Lane::asked(&peer.params, reactors).ok_or(io::ErrorKind::NotFound)?;
         self.send(
-            self.owner(reactor),
-            Command::Accepted(socket.into(), peer, reactor),
+            lane.end(reactors),
+            Command::Accepted(socket.into(), peer, lane, lanes),
         );
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use crate::ids::{DISKS_MAX, DiskIndex, VOLUMES_MAX, VolumeIndex};
 pub use crate::messages::{DiskService, DiskUp, Event, Pass, QueueKey, Rehearsal, Verified};
 pub use crate::status::{DeviceWork, LinkStatus, ReactorStats, ShardStatus};
-pub use links::reactor_params;
+pub use crate::wire::lane::Lane;
 pub use snapshots::{CutError, Cutter, Inspector};
 pub use verifier::Verifier;
 pub use volumes::Removed;

@@ -79,10 +79,10 @@ impl Shard {
                 self.publish_queues();
             }
             Command::AddNode(node, reply) => {
-                reply.send(self.add_client(node)).ok();
+                reply.send(self.add_client(node, 0)).ok();
             }
-            Command::Dialed(fd, peer) => self.dialed(fd, peer),
-            Command::Accepted(fd, peer, reactor) => self.accepted(fd, peer, reactor),
+            Command::Dialed(fd, peer, lane) => self.dialed(fd, peer, lane),
+            Command::Accepted(fd, peer, lane, lanes) => self.accepted(fd, peer, lane, lanes),
             Command::ForgetNode(node) => self.forget_node(node),
             Command::Disconnect(node) => self.disconnect(node),
             Command::Limit(index, limit) => {

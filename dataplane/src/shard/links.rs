@@ -16,15 +16,17 @@ use crate::replica::{Reply, Request, Status};
 use crate::status::LinkStatus;
 use crate::wire::client::{self, Client};
 use crate::wire::handshake::Peer;
+use crate::wire::lane::{LANES_MAX, Lane};
 use crate::wire::server::{Job, Offer, Server};
 
 use super::Shard;
 use super::address::{Address, To};
 use super::directory::Route;
+use super::mailboxes::Mailboxes;
 use link::{Became, End, Link, RECEIVED};
 
-/// Most links of one reactor.
-pub(super) const LINKS_MAX: usize = 1024;
+/// Most links of one reactor: enough for all lanes to and from 512 nodes like its own.
+pub(super) const LINKS_MAX: usize = 1024 * LANES_MAX as usize;
 
 /// All links of a reactor. A link keeps its number until it ends; then the number is used again.
 pub(super) struct Links {
@@ -53,20 +55,20 @@ impl Links {
         Some(link)
     }
 
-    fn find(&self, node: NodeId, reactor: u16, asks: bool) -> Option<u16> {
+    fn find(&self, node: NodeId, lane: Lane, asks: bool) -> Option<u16> {
         let at = self.all.iter().position(|link| {
             link.as_ref().is_some_and(|link| {
-                link.node == node && link.reactor == reactor && matches!(link.end, End::Client(_)) == asks
+                link.node == node && link.lane == lane && matches!(link.end, End::Client(_)) == asks
             })
         })?;
         Some(at as u16)
     }
 
     /// Adds a link. Returns `None` if there are already [`LINKS_MAX`].
-    fn add(&mut self, node: NodeId, reactor: u16, end: End, now: u64) -> Option<u16> {
+    fn add(&mut self, node: NodeId, lane: Lane, end: End, now: u64) -> Option<u16> {
         let link = Link {
             node,
-            reactor,
+            lane,
             end,
             socket: None,
             uses: 0,
@@ -93,9 +95,14 @@ impl Links {
     /// The route to the remote disk with this uuid, if it is reachable.
     pub(super) fn reach(&self, uuid: DiskUuid) -> Option<Route> {
         self.all.iter().enumerate().find_map(|(link, there)| {
-            let End::Client(client) = &there.as_ref()?.end else {
+            let there = there.as_ref()?;
+            let End::Client(client) = &there.end else {
                 return None;
             };
+            // A peer that went back to a program without lanes announces all disks on each link. Only one may be used.
+            if there.lane.number >= client.lanes() {
+                return None;
+            }
             let (notice, stay) = client.disks().find(|(notice, _)| notice.uuid == uuid)?;
             Some(Route::Far {
                 link: link as u16,
@@ -129,7 +136,7 @@ impl Links {
             };
             LinkStatus {
                 node: link.node,
-                reactor: link.reactor,
+                lane: link.lane,
                 asks,
                 connected: link.socket.is_some(),
                 pending,
@@ -141,49 +148,76 @@ impl Links {
 }
 
 impl Shard {
-    /// Makes a link by which this reactor reaches the disks of a node.
-    pub(super) fn add_client(&mut self, node: NodeId) -> std::io::Result<()> {
+    /// Makes a link by which this reactor reaches disks of a node, unless it has that lane.
+    pub(super) fn add_client(&mut self, node: NodeId, number: u16) -> std::io::Result<()> {
         let reactor = self.number as u16;
-        if let Some(at) = self.links.find(node, reactor, true) {
-            // The link was being removed. Keep it.
-            self.links.get(at).expect("the link was just found").leaving = false;
-            return Ok(());
+        let lane = Lane { reactor, number };
+        if let Some(at) = self.links.find(node, lane, true) {
+            // A link that was being removed is kept. If it still has a connection, it dials when that has ended.
+            let link = self.links.get(at).expect("the link was just found");
+            if !std::mem::take(&mut link.leaving) || link.socket.is_some() {
+                return Ok(());
+            }
+        } else {
+            let end = End::Client(Box::new(Client::new()?));
+            self.links
+                .add(node, lane, end, self.clock.now())
+                .ok_or_else(|| std::io::Error::other("this reactor has as many links as it can have"))?;
         }
-        let end = End::Client(Box::new(Client::new()?));
-        self.links
-            .add(node, reactor, end, self.clock.now())
-            .ok_or_else(|| std::io::Error::other("this reactor has as many links as it can have"))?;
         self.tell(Event::Dial {
             node,
-            reactor,
+            lane,
             reason: String::new(),
         });
         Ok(())
     }
 
+    /// Adds and removes links to a node, which has said on its lane 0, the link `first`, how many it has.
+    #[cold]
+    fn follow_lanes(&mut self, first: u16, node: NodeId, lanes: u16) {
+        let reactor = self.number as u16;
+        for number in lanes..LANES_MAX {
+            if let Some(at) = self.links.find(node, Lane { reactor, number }, true)
+                && let Some(link) = self.links.get(at)
+            {
+                link.leave("the node has fewer lanes now");
+            }
+        }
+        let added = (1..lanes).try_for_each(|number| self.add_client(node, number));
+        if let Err(error) = added
+            && let Some(link) = self.links.get(first)
+        {
+            // The next welcome tries again.
+            link.give_up(|| error.to_string());
+        }
+    }
+
     /// Takes over a connection that this node dialed for this reactor.
-    pub(super) fn dialed(&mut self, fd: OwnedFd, peer: Peer) {
-        if let Some(at) = self.links.find(peer.node, self.number as u16, true) {
+    pub(super) fn dialed(&mut self, fd: OwnedFd, peer: Peer, lane: Lane) {
+        if let Some(at) = self.links.find(peer.node, lane, true)
+            && self.links.get(at).is_some_and(|link| !link.leaving)
+        {
             self.bring(at, fd, peer);
         }
     }
 
-    /// Takes over a connection that a reactor of another node dialed.
-    pub(super) fn accepted(&mut self, fd: OwnedFd, peer: Peer, reactor: u16) {
-        let at = match self.links.find(peer.node, reactor, false) {
-            Some(at) => at,
-            None => {
-                let Ok(mut server) = Server::new() else { return };
-                for up in self.directory.disks() {
-                    server.offer(up.index.0, self::offer(up));
-                }
-                let end = End::Server(Box::new(server));
-                let Some(at) = self.links.add(peer.node, reactor, end, self.clock.now()) else {
-                    return;
-                };
-                at
+    /// Takes over a connection that a reactor of another node dialed, for one of its `lanes`.
+    pub(super) fn accepted(&mut self, fd: OwnedFd, peer: Peer, lane: Lane, lanes: u16) {
+        let known = self.links.find(peer.node, lane, false);
+        let at = known.or_else(|| {
+            let end = End::Server(Box::new(Server::new().ok()?));
+            self.links.add(peer.node, lane, end, self.clock.now())
+        });
+        let Some(at) = at else { return };
+        // The number changes only when the peer runs another program. Otherwise the disks must keep their turns.
+        if let Some(End::Server(server)) = self.links.get(at).map(|link| &mut link.end)
+            && (known.is_none() || server.lanes() != lanes)
+        {
+            server.set_lanes(lanes);
+            for up in self.directory.disks() {
+                server.offer(up.index.0, offer(up, lane, lanes, &self.mailboxes));
             }
-        };
+        }
         self.bring(at, fd, peer);
     }
 
@@ -214,9 +248,7 @@ impl Shard {
             if let Some(link) = self.links.get(at)
                 && link.node == node
             {
-                link.leaving = true;
-                link.next = None;
-                link.give_up(|| "the node was taken out".into());
+                link.leave("the node was taken out");
                 self.poll_link(at);
             }
         }
@@ -225,8 +257,11 @@ impl Shard {
     /// Announces to the peers that a disk of this node can be reached, or not any more.
     pub(super) fn offer_disk(&mut self, disk: DiskIndex, up: Option<&DiskUp>) {
         for at in 0..self.links.all.len() as u16 {
-            if let Some(End::Server(server)) = self.links.get(at).map(|link| &mut link.end) {
-                server.offer(disk.0, up.and_then(offer));
+            if let Some(link) = self.links.get(at)
+                && let End::Server(server) = &mut link.end
+            {
+                let (lane, lanes) = (link.lane, server.lanes());
+                server.offer(disk.0, up.and_then(|up| offer(up, lane, lanes, &self.mailboxes)));
             }
         }
     }
@@ -303,6 +338,7 @@ impl Shard {
     /// Handles the completion of a send or receive.
     pub(super) fn connection_event(&mut self, event: reactor::Event) {
         let at = event.tag.owner as u16;
+        let mut welcome = None;
         let (mut jobs, mut effects) = (
             std::mem::take(&mut self.links.jobs),
             std::mem::take(&mut self.links.effects),
@@ -329,7 +365,14 @@ impl Shard {
             } else {
                 let bytes = event.result as usize;
                 let outcome = match (&mut link.end, what) {
-                    (End::Client(client), RECEIVED) => client.received(bytes, &mut effects),
+                    (End::Client(client), RECEIVED) => {
+                        let before = client.lanes();
+                        let outcome = client.received(bytes, &mut effects);
+                        if client.lanes() != before && link.lane.number == 0 {
+                            welcome = Some((link.node, client.lanes()));
+                        }
+                        outcome
+                    }
                     (End::Server(server), RECEIVED) => server.received(bytes, &mut jobs),
                     (End::Client(client), _) => {
                         client.sent(bytes, &mut effects);
@@ -348,6 +391,9 @@ impl Shard {
         self.begin_jobs(at, &mut jobs);
         self.take_effects(at, &mut effects);
         (self.links.jobs, self.links.effects) = (jobs, effects);
+        if let Some((node, lanes)) = welcome {
+            self.follow_lanes(at, node, lanes);
+        }
     }
 
     /// Starts the pending receives and sends of all connections.
@@ -369,7 +415,7 @@ impl Shard {
             .and_then(Option::as_deref_mut)
         {
             let became = link.poll(at, &mut self.ring, self.clock.now(), &mut effects);
-            let (node, reactor, leaving) = (link.node, link.reactor, link.leaving);
+            let (node, lane, leaving) = (link.node, link.lane, link.leaving);
             let reason = link.reason.take();
             self.take_effects(at, &mut effects);
             match became {
@@ -377,7 +423,7 @@ impl Shard {
                 Became::Gone if self.links.news.is_empty() => self.links.all[usize::from(at)] = None,
                 Became::Cut if !leaving => self.tell(Event::Dial {
                     node,
-                    reactor,
+                    lane,
                     reason: reason.unwrap_or_default(),
                 }),
                 _ => {}
@@ -411,6 +457,10 @@ impl Shard {
                             |route| matches!(route, Route::Far { link: l, .. } if l == link),
                         );
                     }
+                    // The disk may have come up on another lane already.
+                    if matches!(self.links.reach(uuid), Some(Route::Far { link: l, .. }) if l != link) {
+                        self.connect_users(uuid);
+                    }
                 }
                 client::Effect::Abandoned { group, disk } => {
                     let index = VolumeIndex(group as u16);
@@ -434,8 +484,7 @@ impl Shard {
     pub(super) fn close_links(&mut self) {
         for at in 0..self.links.all.len() as u16 {
             if let Some(link) = self.links.get(at) {
-                (link.leaving, link.next) = (true, None);
-                link.give_up(|| "the reactor ends".into());
+                link.leave("the reactor ends");
             }
         }
         while self.links.busy() {
@@ -448,9 +497,11 @@ impl Shard {
     }
 }
 
-fn offer(up: &DiskUp) -> Option<Offer> {
+/// What is announced of a disk on one of so many lanes.
+fn offer(up: &DiskUp, lane: Lane, lanes: u16, mailboxes: &Mailboxes) -> Option<Offer> {
+    let is_on_lane = lanes == 0 || lane.leads_to(mailboxes.owner(up.index.0), mailboxes.reactors());
     // Null disks store no data and are not offered to peers.
-    (!up.null).then_some(Offer {
+    (is_on_lane && !up.null).then_some(Offer {
         uuid: up.uuid,
         boot: up.boot,
         power: up.power,

@@ -44,6 +44,11 @@ impl Mailboxes {
         self.inbox.is_empty()
     }
 
+    /// The number of the node's reactors.
+    pub(super) fn reactors(&self) -> usize {
+        self.peers.len()
+    }
+
     /// The reactor that a disk or a volume with this number belongs to.
     #[inline]
     pub(super) fn owner(&self, index: u16) -> usize {

@@ -280,7 +280,10 @@ impl Shard {
                     boot,
                     header,
                     request,
-                } => self.serve(tag, (disk, boot), &header, &request),
+                } => {
+                    self.stats.mailed += 1;
+                    self.serve(tag, (disk, boot), &header, &request);
+                }
                 Message::Reply { tag, reply } => {
                     self.work.arrived.replies.push((Address::unpack(tag), reply))
                 }

@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 use super::LinkCounts;
 use super::frame::{FrameError, Head, Kind, META_MAX};
 use super::handshake::SessionKey;
+use super::lane::LANES_MAX;
 use super::message::{Notice, decode_reply, encode_request};
 use super::stream::{Batch, FRAMES_MAX, Incoming, Part};
 use crate::checksum;
@@ -135,6 +136,7 @@ pub struct Client {
     incoming: Incoming,
     open: bool,
     welcome: bool,
+    lanes: u16,
     credits: u32,
     /// Requests sent over this connection and not answered.
     out: u32,
@@ -163,6 +165,7 @@ impl Client {
             incoming: Incoming::new()?,
             open: false,
             welcome: false,
+            lanes: 0,
             credits: 0,
             out: 0,
             order: 0,
@@ -185,6 +188,11 @@ impl Client {
             .iter()
             .filter(move |disk| open && disk.cancelled == 0)
             .filter_map(|disk| Some((disk.notice.as_ref()?, disk.stay)))
+    }
+
+    /// How many lanes the peer has for this reactor. Zero without a connection, and before its welcome.
+    pub fn lanes(&self) -> u16 {
+        if self.welcome { self.lanes } else { 0 }
     }
 
     /// Requests that are not answered yet.
@@ -532,7 +540,7 @@ impl Client {
         if !head.kind.is_reply() {
             let fits = match head.kind {
                 Kind::Disk => usize::from(head.disk) < DISKS_MAX,
-                Kind::Welcome => !self.welcome,
+                Kind::Welcome => !self.welcome && head.disk <= LANES_MAX,
                 Kind::Credits => self.welcome,
                 _ => false,
             };
@@ -601,6 +609,7 @@ impl Client {
         self.credits += u32::from(head.credits);
         let Some(place) = self.coming.take() else {
             if head.kind == Kind::Welcome {
+                self.lanes = head.disk.max(1);
                 self.welcomed(out);
             }
             return;

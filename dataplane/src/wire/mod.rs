@@ -7,6 +7,7 @@
 //! * `stream`: batches outgoing frames into one send, and splits received bytes into frames
 //! * `client`: the owner's end of a link, which sends requests
 //! * `server`: the replica's end, which answers them
+//! * `lane`: which link leads to which disks
 //! * `run`: which writes travel together
 //! * `socket`: the options of a connection
 //!
@@ -19,6 +20,7 @@ pub mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod handshake;
+pub mod lane;
 pub mod message;
 pub mod record;
 mod run;

@@ -33,8 +33,10 @@ use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, BootId, DISKS_MAX, DiskUui
 use crate::memory::{Arena, Payload};
 use crate::replica::{Header, Reply, Request, Span, Status};
 
-/// Maximum number of requests that a peer reactor may have in flight.
+/// Maximum number of requests that a peer reactor may have in flight on one link.
 pub const CREDITS: usize = 256;
+/// The same for all its lanes together. Slots that no credit stands for are never touched, and take no memory.
+const CREDITS_OF_LANES: u16 = 512;
 /// Number of slots. The replies in a batch return their credits while they still hold slots, hence the extra ones.
 const SLOTS: usize = CREDITS + FRAMES_MAX;
 
@@ -101,6 +103,7 @@ pub struct Server {
     open: bool,
     session: u32,
     greeted: bool,
+    lanes: u16,
     /// The slot of the frame that is being received.
     coming: Option<u16>,
     /// Large writes that have arrived, and wait while the frame that is being received may continue them.
@@ -146,6 +149,7 @@ impl Server {
             open: false,
             session: 0,
             greeted: false,
+            lanes: 0,
             coming: None,
             run: Vec::with_capacity(RUN_EXTENTS.into()),
             credits: 0,
@@ -186,6 +190,16 @@ impl Server {
         }
     }
 
+    /// How many lanes the peer's reactor has to this node. Zero if it knows no lanes.
+    pub fn lanes(&self) -> u16 {
+        self.lanes
+    }
+
+    /// Sets that number for the next connection.
+    pub fn set_lanes(&mut self, lanes: u16) {
+        self.lanes = lanes;
+    }
+
     /// Starts a connection. The previous one must have ended.
     pub fn begin(&mut self, key: &SessionKey) {
         assert!(!self.open, "the previous connection should have ended");
@@ -200,7 +214,8 @@ impl Server {
             }
         }
         let old: u16 = self.old.iter().sum();
-        self.credits = CREDITS as u16 - old.min(CREDITS as u16);
+        let share = (CREDITS_OF_LANES / self.lanes.max(1)).min(CREDITS as u16);
+        self.credits = share.saturating_sub(old);
         self.counts.sessions += 1;
     }
 
@@ -462,6 +477,9 @@ impl Server {
 
     fn push_credits(&mut self, kind: Kind) {
         let mut head = Head::new(kind);
+        if kind == Kind::Welcome {
+            head.disk = self.lanes;
+        }
         head.credits = std::mem::take(&mut self.credits);
         // SAFETY: the frame has no payload.
         unsafe { self.batch.push(&head, &[], (Payload::NONE, 0)) };

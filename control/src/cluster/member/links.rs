@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use unibody_dataplane::plane::Plane;
+use unibody_dataplane::plane::{Lane, Plane};
 
 use crate::trust::{Connection, Keyring, Proof};
 
@@ -24,8 +24,8 @@ impl Links {
         }
     }
 
-    /// Passes on a connection that was dialed for a reactor, or else accepted.
-    pub(super) fn add(&self, connection: Connection, dialed_for: Option<u16>) -> io::Result<()> {
+    /// Passes on a connection that was dialed for a lane, or else accepted.
+    pub(super) fn add(&self, connection: Connection, dialed_for: Option<Lane>) -> io::Result<()> {
         let mut proofs = self.proofs.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.keyring.admits(&connection.proof) {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -35,7 +35,7 @@ impl Links {
         }
         let (socket, peer) = connection.into_link()?;
         match dialed_for {
-            Some(reactor) => self.plane.dialed(socket, peer, reactor),
+            Some(lane) => self.plane.dialed(socket, peer, lane),
             None => self.plane.accept(socket, peer),
         }
     }

@@ -305,12 +305,12 @@ impl Member {
             let cause = match self.agent.turn(Duration::MAX) {
                 Turn::Nothing => continue,
                 Turn::Reconcile(cause) => cause,
-                Turn::Dial(node, reactor) => {
+                Turn::Dial(node, lane) => {
                     self.peers.dial(
                         self.context.cluster.me().clone(),
                         Arc::clone(&self.links),
                         node,
-                        reactor,
+                        lane,
                     );
                     Cause::Input
                 }

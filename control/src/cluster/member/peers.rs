@@ -6,7 +6,7 @@ use std::net::ToSocketAddrs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use unibody_dataplane::plane::reactor_params;
+use unibody_dataplane::plane::Lane;
 use unibody_state::{NodeId, State};
 
 use super::links::Links;
@@ -19,13 +19,15 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first pause between two attempts. Each further pause is twice as long, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The lanes of a reactor are dialed so far apart, since a listener has room for only so many handshakes at once.
+const STAGGER: Duration = Duration::from_millis(5);
 
 /// The addresses of a node, and when it was dialed.
 #[derive(Default)]
 struct Entry {
     addresses: Vec<String>,
-    /// When each reactor last dialed it.
-    dialed: BTreeMap<u16, Instant>,
+    /// When each lane was last dialed.
+    dialed: BTreeMap<Lane, Instant>,
 }
 
 /// The address book of the other nodes. The threads that dial share it.
@@ -116,19 +118,19 @@ impl Peers {
     }
 
     /// Connects a reactor to a node, on a thread of its own. Retries as long as the control state has the node.
-    pub(super) fn dial(&self, me: Me, links: Arc<Links>, node: NodeId, reactor: u16) {
+    pub(super) fn dial(&self, me: Me, links: Arc<Links>, node: NodeId, lane: Lane) {
         let book = self.book.clone();
         let dialed = book
             .open()
             .get(&node)
-            .and_then(|entry| entry.dialed.get(&reactor).copied());
-        let pause = pause_before_dial(dialed, Instant::now());
+            .and_then(|entry| entry.dialed.get(&lane).copied());
+        let pause = pause_before_dial(dialed, Instant::now()) + STAGGER * u32::from(lane.number);
         spawn_or_abort("dial", move || {
             std::thread::sleep(pause);
             let mut pause = PAUSE;
             loop {
                 let addresses = book.open().get_mut(&node).map(|entry| {
-                    entry.dialed.insert(reactor, Instant::now());
+                    entry.dialed.insert(lane, Instant::now());
                     entry.addresses.clone()
                 });
                 let Some(addresses) = addresses else { return };
@@ -136,9 +138,9 @@ impl Peers {
                     .iter()
                     .filter_map(|address| address.to_socket_addrs().ok());
                 for address in resolved.flatten() {
-                    let add = |connection| links.add(connection, Some(reactor));
+                    let add = |connection| links.add(connection, Some(lane));
                     if me
-                        .dial_link(address, reactor_params(reactor), node, DIAL_TIMEOUT, add)
+                        .dial_link(address, lane.params(), node, DIAL_TIMEOUT, add)
                         .is_ok()
                     {
                         return;

@@ -16,6 +16,7 @@ use crate::ids::NodeId;
 use crate::reactor::{Kind, Ring, Tag};
 use crate::wire::client::{self, Client};
 use crate::wire::handshake::{Incarnation, Peer};
+use crate::wire::lane::Lane;
 use crate::wire::server::Server;
 
 /// A client treats its peer as lost after this long without a connection.
@@ -42,8 +43,7 @@ pub(super) struct Socket {
 /// A client or server with its current connection.
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// The reactor of the end that sends requests.
-    pub(super) reactor: u16,
+    pub(super) lane: Lane,
     pub(super) end: End,
     pub(super) socket: Option<Socket>,
     /// Counts the connections, so that completions of an earlier one can be ignored.
@@ -86,6 +86,12 @@ impl Link {
         {
             socket.over = Some(why());
         }
+    }
+
+    /// Begins to end the link.
+    pub(super) fn leave(&mut self, why: &str) {
+        (self.leaving, self.next) = (true, None);
+        self.give_up(|| why.into());
     }
 
     /// Closes a failed connection, starts the next one if available, and queues receives and sends.
