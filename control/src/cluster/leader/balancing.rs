@@ -107,15 +107,10 @@ fn plan_within(
         planned.commands.push(Command::DiskSlow { disk: disk.0 });
         return planned.commands;
     }
-    // What is on its way to a new disk needs space too.
-    let mut usage = observed.usage.clone();
-    for disk in state.disks.keys() {
-        usage.complete.entry(*disk).or_insert(0);
-    }
     let room = window.saturating_sub(balance::moving(&planned.after));
-    let mut shifts = classes::shifts(&planned.after, &usage, room);
+    let mut shifts = classes::shifts(&planned.after, &observed.usage, room);
     if shifts.is_empty() && !state.nodes.is_empty() {
-        shifts = balance::plan(&planned.after, &usage, room);
+        shifts = balance::plan(&planned.after, &observed.usage, room);
     }
     // The move of an only copy slows its writes, and its owner takes it for an urgent rebuild.
     let mut only_copies = moving_only_copies(&planned.after)..WINDOW_MIN;

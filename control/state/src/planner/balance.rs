@@ -84,8 +84,8 @@ impl DiskUsage {
 /// The number of in-sync replicas on each disk.
 pub fn complete(state: &State) -> BTreeMap<Disk, u64> {
     let counts = state.volumes.counts();
-    let in_sync = counts.disks.iter().map(|(disk, load)| (*disk, load.in_sync));
-    in_sync.filter(|(_, in_sync)| *in_sync > 0).collect()
+    let in_sync = |disk: &Disk| counts.disks.get(disk).map_or(0, |load| load.in_sync);
+    state.disks.keys().map(|disk| (*disk, in_sync(disk))).collect()
 }
 
 /// A replica that should move.
