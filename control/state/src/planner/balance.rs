@@ -27,6 +27,8 @@ use crate::{Disk, Replica, ReplicaState, State, Volume};
 const SLACK: u128 = 20;
 /// A move takes the best of so many chunks of its disk. Failover waits for a plan, so it must not compare them all.
 const SAMPLE: usize = 512;
+/// All samples of one plan together. A commit of a volume's owner during the planning voids that volume's moves.
+const SAMPLES: usize = 32 * SAMPLE;
 /// A prime above any number of chunks on a disk. Steps of this length visit each of them once, in scattered order.
 const STRIDE: usize = 2_654_435_761;
 
@@ -261,6 +263,7 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
     // The target of each chosen chunk, and the pairs of disks between which no chunk can move.
     let (mut chosen, mut exhausted) = (BTreeMap::new(), BTreeSet::new());
     let mut chunks = fills.space_for_chunks(state);
+    let sample = (SAMPLES / limit.max(1)).clamp(1, SAMPLE);
     while shifts.len() < limit {
         let order = table.by_use();
         let targets = || {
@@ -291,7 +294,7 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
             if exhausted.contains(&(from, to)) {
                 return None;
             }
-            let at = choose(state, &table, &found[from], &chosen, from, to);
+            let at = choose(state, &table, &found[from], &chosen, from, to, sample);
             exhausted.extend(at.is_none().then_some((from, to)));
             Some((from, to, at?))
         }) else {
@@ -423,6 +426,7 @@ fn choose(
     chosen: &BTreeMap<(u32, u32), usize>,
     from: usize,
     to: usize,
+    sample: usize,
 ) -> Option<usize> {
     let (n, target) = (table.disks.len(), &table.disks[to]);
     let cost = |&(_, volume, chunk): &(&str, &Volume, u32)| {
@@ -450,10 +454,10 @@ fn choose(
         Some((distance, beside, shared))
     };
     let len = chunks.len();
-    (0..len).step_by(SAMPLE).find_map(|first| {
-        let steps = first..len.min(first + SAMPLE);
-        let sample = steps.map(|step| (step + chosen.len() * SAMPLE) % len * STRIDE % len);
-        let costs = sample.filter_map(|at| Some((cost(&chunks[at])?, at)));
+    (0..len).step_by(sample).find_map(|first| {
+        let steps = first..len.min(first + sample);
+        let places = steps.map(|step| (step + chosen.len() * sample) % len * STRIDE % len);
+        let costs = places.filter_map(|at| Some((cost(&chunks[at])?, at)));
         costs.min().map(|(_, at)| at)
     })
 }
