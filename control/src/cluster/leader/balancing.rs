@@ -3,9 +3,10 @@
 //! disk that is being emptied.
 //!
 //! A move begins only while the cluster is healthy: every node answers, every disk is in service, no disk is being
-//! emptied, and every chunk has all its replicas. A move that has begun is completed in any case. Under the same
-//! conditions, a disk that is much slower than the others is emptied, if everything on it has room elsewhere. So never
-//! more than one slow disk is emptied at a time.
+//! emptied, and every chunk has all its replicas. Under the same conditions, a disk that is much slower than the others is
+//! emptied, if everything on it has room elsewhere. So never more than one slow disk is emptied at a time.
+//!
+//! An owner cannot tell a move from a rebuild. So unfinished moves are cancelled while lost redundancy is being rebuilt.
 //!
 //! Moves to another class come first. A node by itself makes only those, and those of columns.
 //!
@@ -15,20 +16,21 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use unibody_dataplane::columns::{Home, HomeState};
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
 /// So many chunks may always move at a time.
 const WINDOW_MIN: usize = 8;
-/// Most chunks that move at a time. A rebuild may have to wait for them, unless it is of a last copy.
+/// Most chunks that move at a time.
 const WINDOW_MAX: usize = 256;
 /// The window is twice the number of chunks that were copied in this time.
 const RECENT: Duration = Duration::from_secs(2);
 /// Most chunks for which one plan tries whether they can follow their owner.
 const FOLLOW_ATTEMPTS: usize = 32;
 
-/// A replica that its successor has replaced: volume, chunk and disk.
+/// A replica to remove: volume, chunk and disk.
 type Replaced = (String, u32, Disk);
 
 /// How many chunks may move at a time: a few seconds of work. The state does not know what a chunk holds, or how fast its owner
@@ -71,10 +73,59 @@ pub(crate) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
     plan_within(state, observed, &replaced(state, observed), WINDOW_MIN)
 }
 
+fn is_ready(slot: &Replica, observed: &ObservedState) -> bool {
+    slot.state == ReplicaState::InSync && observed.online.contains(&slot.disk)
+}
+
+/// The replicas that their successors have replaced.
 fn replaced(state: &State, observed: &ObservedState) -> BTreeSet<Replaced> {
-    let is_ready =
-        |slot: &Replica| slot.state == ReplicaState::InSync && observed.online.contains(&slot.disk);
-    BTreeSet::from_iter(balance::finished(state, &observed.usage, is_ready))
+    BTreeSet::from_iter(balance::finished(state, &observed.usage, |slot| {
+        is_ready(slot, observed)
+    }))
+}
+
+/// Whether a missing replica or column is being rebuilt on a disk in service.
+fn is_healing(state: &State, observed: &ObservedState) -> bool {
+    let is_rebuilt =
+        |slot: &Replica| slot.state == ReplicaState::Rebuilding && observed.online.contains(&slot.disk);
+    let is_built =
+        |home: &Home<Disk>| home.state == HomeState::Unbuilt && observed.online.contains(&home.disk);
+    state.volumes.values().any(|volume| {
+        let heals = |slots: &[Replica]| {
+            let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
+            in_sync.count() < volume.mirror as usize && slots.iter().any(is_rebuilt)
+        };
+        volume.chunks.lists().any(|(slots, _)| heals(slots))
+            || volume
+                .columns
+                .lists()
+                .any(|(homes, _)| homes.first().is_some_and(is_built))
+    })
+}
+
+/// The unfinished successors that their chunks can do without. A few that relieve crowded disks are left out.
+fn dispensable(state: &State, observed: &ObservedState) -> Vec<Replaced> {
+    let (counts, mut found, mut reliefs) = (state.volumes.counts(), Vec::new(), 0..WINDOW_MIN);
+    let is_crowded = |slot: &Replica| observed.usage.crowded.contains(&slot.disk);
+    for (name, volume) in counts
+        .unhealthy
+        .keys()
+        .filter_map(|name| state.volumes.get_key_value(name))
+    {
+        for (chunk, slots) in (0u32..).zip(&volume.chunks) {
+            if let [old @ .., new] = slots
+                && old.len() == volume.mirror as usize
+                && new.state != ReplicaState::InSync
+                && old
+                    .iter()
+                    .all(|slot| is_ready(slot, observed) && !state.leaves(slot.disk))
+                && (!old.iter().any(is_crowded) || reliefs.next().is_none())
+            {
+                found.push((name.clone(), chunk, new.disk));
+            }
+        }
+    }
+    found
 }
 
 fn plan_within(
@@ -87,17 +138,12 @@ fn plan_within(
         after: Cow::Borrowed(state),
         commands: Vec::new(),
     };
-    planned.add(
-        replaced.iter().cloned(),
-        |name, generation, config, disk, chunks| Command::RemoveReplicas {
-            name,
-            generation,
-            config,
-            disk: disk.0,
-            chunks,
-        },
-    );
+    planned.remove(replaced.iter().cloned());
     if !is_healthy(state, observed) {
+        if balance::moving(state) > 0 && is_healing(state, observed) {
+            let cancelled = dispensable(&planned.after, observed);
+            planned.remove(cancelled.into_iter());
+        }
         return planned.commands;
     }
     if let Some(disk) = observed
@@ -169,6 +215,18 @@ struct Planned<'a> {
 }
 
 impl Planned<'_> {
+    fn remove(&mut self, replicas: impl Iterator<Item = Replaced>) {
+        self.add(replicas, |name, generation, config, disk, chunks| {
+            Command::RemoveReplicas {
+                name,
+                generation,
+                config,
+                disk: disk.0,
+                chunks,
+            }
+        });
+    }
+
     fn shift(&mut self, shifts: Vec<balance::Shift>) {
         let items = shifts
             .into_iter()

@@ -1,6 +1,7 @@
 //! Tests when replicas move to balance the disks, and when they do not.
 
 use unibody_client::status::{DiskStatus, NodeStatus};
+use unibody_dataplane::config::Change;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{add_disk_of, attach, create_striped, numbered_node};
 use unibody_state::{NodeId, planner};
@@ -328,4 +329,46 @@ fn data_follows_its_owner_and_rebalancing_does_not_undo_that() {
             .iter()
             .all(|replicas| replicas.len() == 2)
     );
+}
+
+#[test]
+fn moves_give_way_to_a_rebuild_and_begin_again_after_it() {
+    let (mut state, fine) = (cluster_of(600, 2, 1 << 40), observed(&report(&[])));
+    assert_eq!(windows(&mut state, &fine, 4, &[99, 99, 0])[2], 48);
+    state.apply_all([
+        create_striped("w", 1, vec![vec![DiskUuid(1), DiskUuid(2)]]),
+        attach("w", NodeId(2), 0),
+    ]);
+    state.miss_write("w", DiskUuid(2), vec![0], false);
+    assert_eq!(plan(&state, &fine), [], "nothing is rebuilt yet");
+    state.owner_proposes(
+        "w",
+        Change::StartRebuild {
+            disk: DiskUuid(2),
+            chunks: vec![0],
+        },
+    );
+    assert_eq!(plan(&state, &without(2, NodeHealth::Down)), []);
+
+    let left = |observed: &ObservedState| {
+        let mut after = state.clone();
+        run(&mut after, &plan(&state, observed));
+        balance::moving(&after)
+    };
+    let crowded = report(&[(1, "online", 4), (2, "online", 4)]);
+    assert_eq!(left(&observed(&crowded)), WINDOW_MIN);
+    // A successor stays if its chunk has a replica out of reach.
+    let chunks = state.volumes["v"].chunks.iter();
+    let needed = chunks
+        .filter(|slots| slots.len() == 3 && slots.iter().any(|slot| slot.disk == disk(3)))
+        .count();
+    assert!(needed > 0);
+    assert_eq!(left(&without(3, NodeHealth::Down)), needed);
+
+    let commands = plan(&state, &fine);
+    run(&mut state, &commands);
+    assert!(balance::moving(&state) == 0 && state.volumes["v"].is_full());
+    assert_eq!(plan(&state, &fine), []);
+    heal(&mut state);
+    assert_eq!(chunks_in(&plan(&state, &fine)), WINDOW_MIN);
 }
