@@ -18,6 +18,8 @@ use crate::volumes::snapshots::CHORES_INTERVAL;
 struct Servers {
     handle: ClusterHandle,
     runtime: Handle,
+    /// The term of the dispatcher.
+    term: u64,
 }
 
 impl Servers {
@@ -55,23 +57,28 @@ impl Nodes for Servers {
 
     fn state_if_leading(&self) -> Option<Arc<State>> {
         let (view, is_confirmed) = self.runtime.block_on(self.handle.view());
-        (is_confirmed && self.handle.cluster.is_leader()).then(|| Arc::clone(&view.state))
+        (is_confirmed && self.handle.cluster.term_led() == Some(self.term)).then(|| Arc::clone(&view.state))
     }
 }
 
 /// While this node leads, gives the backups that are due to nodes. `own` are its own runs.
 pub(crate) async fn dispatch(handle: ClusterHandle, own: Runs) {
-    let mut dispatcher = Dispatcher::default();
+    let (mut dispatcher, mut last_term) = (Dispatcher::default(), None);
     loop {
         tokio::time::sleep(CHORES_INTERVAL).await;
         let view = handle.cluster.view();
-        if !handle.cluster.is_leader() {
+        let term = handle.cluster.term_led();
+        if std::mem::replace(&mut last_term, term) != term {
             // A leader with an older version would start them again.
             if std::mem::take(&mut dispatcher).is_mixed {
                 own.revoke();
             }
-        } else if dispatcher.has_work(&view.state.backups, now()) {
+        }
+        if let Some(term) = term
+            && dispatcher.has_work(&view.state.backups, now())
+        {
             let servers = Servers {
+                term,
                 handle: handle.clone(),
                 runtime: Handle::current(),
             };

@@ -317,6 +317,11 @@ impl Cluster {
         self.core.term_led().is_some()
     }
 
+    /// The term in which this node leads, as far as it knows.
+    pub(crate) fn term_led(&self) -> Option<u64> {
+        self.core.term_led()
+    }
+
     /// Stops leading, and waits until another node leads. Returns false if none does in time: this node then leads again.
     pub fn resign(&self) -> bool {
         let (me, mut metrics) = (self.core.identity.node, self.core.raft.metrics());

@@ -40,13 +40,31 @@ pub(crate) trait Nodes {
     fn state_if_leading(&self) -> Option<Arc<State>>;
 }
 
-/// What a node remembers while it leads.
+/// A node that does not answer.
+struct Silent {
+    since: Instant,
+    /// What it may run: its last answer, and the order that it got afterwards. `None` if this leader has had no answer.
+    orders: Option<Vec<BackupOrder>>,
+}
+
+impl Silent {
+    /// Whether it may run something that this order has to wait for.
+    fn may_conflict(&self, new: &BackupOrder) -> bool {
+        let conflicts = |old: &BackupOrder| {
+            old.job == new.job || (old.prune || new.prune) && old.job.location == new.job.location
+        };
+        self.orders
+            .as_ref()
+            .is_none_or(|orders| orders.iter().any(conflicts))
+    }
+}
+
+/// What a node remembers during one term as the leader. No other node starts runs meanwhile.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
     /// The last answers.
     answers: BTreeMap<NodeId, Answer>,
-    /// Since when nodes have not answered.
-    silent: BTreeMap<NodeId, Instant>,
+    silent: BTreeMap<NodeId, Silent>,
     /// A server has an older version. As the leader it would know nothing of runs elsewhere, so all runs stay on the leader.
     pub(crate) is_mixed: bool,
     /// By repository: a run that could not prune it, and when that was heard.
@@ -71,7 +89,9 @@ impl Dispatcher {
 
     /// Whether a round has anything to do. This costs no request to a node.
     pub(crate) fn has_work(&self, backups: &Backups, now: u64) -> bool {
-        self.orders().next().is_some()
+        // A new leader asks at once, so that it need not wait for a silent node when backups become due.
+        self.answers.is_empty() && !backups.schedules.is_empty()
+            || self.orders().next().is_some()
             || !self.unpruned.is_empty()
             || !self.first.is_empty()
             || due(backups, now).next().is_some()
@@ -141,8 +161,8 @@ impl Dispatcher {
     }
 
     fn note(&mut self, node: NodeId, answer: Result<Answer, NoAnswer>, (at, now): (Instant, u64)) {
-        self.answers.remove(&node);
-        let since = self.silent.remove(&node);
+        let orders = self.answers.remove(&node).map(|last| last.orders);
+        let silent = self.silent.remove(&node);
         match answer {
             Ok(mut answer) => {
                 for job in answer.unpruned.drain(..) {
@@ -151,7 +171,11 @@ impl Dispatcher {
                 self.answers.insert(node, answer);
             }
             Err(NoAnswer::Older) => self.is_mixed = true,
-            Err(NoAnswer::Silent) => _ = self.silent.insert(node, since.unwrap_or(at)),
+            Err(NoAnswer::Silent) => {
+                _ = self
+                    .silent
+                    .insert(node, silent.unwrap_or(Silent { since: at, orders }))
+            }
         }
     }
 
@@ -163,11 +187,20 @@ impl Dispatcher {
         (job, prune): (&BackupJob, bool),
         (at, now): (Instant, u64),
     ) -> bool {
-        // A silent node may run any schedule.
-        if self.silent.values().any(|since| at < *since + SILENCE) {
+        let order = BackupOrder {
+            job: job.clone(),
+            time: now,
+            prune,
+        };
+        let owner = owner(state, job).filter(|_| !prune);
+        // A silent owner takes no snapshot, so the run would fail before the failover.
+        let mut recent = self
+            .silent
+            .iter()
+            .filter(|(_, silent)| at < silent.since + SILENCE);
+        if recent.any(|(node, silent)| Some(*node) == owner || silent.may_conflict(&order)) {
             return false;
         }
-        let owner = owner(state, job).filter(|_| !prune);
         let able = self
             .answers
             .iter()
@@ -179,13 +212,15 @@ impl Dispatcher {
         let Some((&node, _)) = best.filter(|(_, answer)| answer.orders.len() < RUNS_MAX) else {
             return false;
         };
-        let order = BackupOrder {
-            job: job.clone(),
-            time: now,
-            prune,
-        };
-        let answer = nodes.ask(node, self.ticket(node), Some(order));
+        let answer = nodes.ask(node, self.ticket(node), Some(order.clone()));
         self.note(node, answer, (at, now));
+        if let Some(orders) = self
+            .silent
+            .get_mut(&node)
+            .and_then(|silent| silent.orders.as_mut())
+        {
+            orders.push(order);
+        }
         self.orders().any(|order| order.job == *job)
     }
 

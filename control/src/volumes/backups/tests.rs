@@ -180,6 +180,12 @@ impl World {
         }
     }
 
+    /// Gives a volume to another node, as a failover does.
+    fn give(&mut self, name: &str, node: u64) {
+        let generation = self.state.volumes[name].generation;
+        self.state.apply_all([attach(name, NodeId(node), generation)]);
+    }
+
     fn alert(&self) -> Option<String> {
         let all =
             crate::alerts::conditions::all(&ClusterStatus::default(), &self.state, Vec::new(), self.now);
@@ -220,7 +226,7 @@ fn the_run_of_a_silent_node_is_repeated_only_after_its_lease() {
 fn a_late_request_and_a_leader_without_a_majority_start_nothing() {
     let mut world = World::new(["", "a", "b"]);
     world.links[1] = Link::DelaysStarts;
-    assert_eq!(world.after(2), [""; 3]);
+    assert_eq!(world.after(2), ["", "", "b"]);
     world.links[1] = Link::Works;
     world.after(2);
     let (ticket, start) = world.delayed.take().remove(0);
@@ -300,4 +306,53 @@ fn a_first_run_that_hangs_or_waits_raises_an_alert_until_it_ends() {
     assert_eq!(world.after(2)[0], "bc");
     "bc".chars().for_each(|name| world.end(name, false));
     assert_eq!(world.alert(), None);
+}
+
+#[test]
+fn a_silent_node_delays_only_what_it_owns_or_may_run() {
+    let mut world = World::new(["abc", "def", ""]);
+    assert_eq!(world.after(2), ["ab", "de", ""]);
+    world.links[1] = Link::LosesAnswers;
+    world.end('a', false);
+    assert_eq!(world.after(2), ["bc", "de", ""]);
+    world.give("d", 3);
+    world.give("f", 3);
+    assert_eq!(world.after(2), ["bc", "de", "f"]);
+    // A new leader does not know what it runs.
+    world.leader = Dispatcher::default();
+    assert_eq!(world.after(2), ["bc", "de", "f"]);
+    assert_eq!(world.after(SILENCE.as_secs())[2], "fd");
+}
+
+#[test]
+fn a_start_without_an_answer_may_have_begun() {
+    let mut world = World::new(["", "a", ""]);
+    world.links[1] = Link::DelaysStarts;
+    world.after(2);
+    world.links[1] = Link::LosesAnswers;
+    world.give("a", 3);
+    assert_eq!(world.after(2), [""; 3]);
+    assert_eq!(world.after(SILENCE.as_secs()), ["", "", "a"]);
+}
+
+#[test]
+fn a_prune_waits_for_the_run_of_a_silent_node() {
+    let mut world = World::new(["a", "b", ""]);
+    world.after(2);
+    world.links[1] = Link::LosesAnswers;
+    world.end('a', true);
+    world.end('b', false);
+    assert_eq!(world.after(2), [""; 3]);
+    assert_eq!(world.after(SILENCE.as_secs()), ["-", "", ""]);
+}
+
+#[test]
+fn a_new_leader_waits_out_a_silent_node_before_backups_are_due() {
+    let mut world = World::new(["a", "", ""]);
+    world.after(2);
+    world.end('a', false);
+    (world.leader, world.links[1]) = (Dispatcher::default(), Link::LosesAnswers);
+    world.after(2);
+    assert!(!world.leader.has_work(&world.state.backups, world.now));
+    assert_eq!(world.after(LONG_SECONDS), ["a", "", ""]);
 }
