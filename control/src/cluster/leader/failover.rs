@@ -156,7 +156,7 @@ fn owned_max(state: &State) -> usize {
 }
 
 /// Gives an owner to every volume without one, so that it heals. The owner is the node of the VM that uses the volume,
-/// or else the node that has the most of its data.
+/// or else the node that has the most of its data. A temporary clone goes to the owner of its base, where backups run.
 fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<Command> {
     let mut commands = Vec::new();
     let counts = state.volumes.counts();
@@ -169,6 +169,8 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
         let user = vm.filter(stays).and_then(|_| state.node_using(name));
         let nearest = || {
             let local_replicas = replicas_by_node(state, volume);
+            let base = volume.past.until.and(volume.past.base.as_ref());
+            let reader = base.and_then(|base| state.volumes.get(&base.volume)?.owner);
             state
                 .servers()
                 .map(|(node, _)| *node)
@@ -178,6 +180,7 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
                     let owned = load.get(node).copied().unwrap_or(0);
                     (
                         !state.nodes[node].is_vacating(),
+                        Some(*node) == reader,
                         local_replicas.get(node).copied().unwrap_or(0),
                         std::cmp::Reverse(owned),
                         std::cmp::Reverse(*node),

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::fixtures::{add_disk_of, attach, create_striped, create_vm, numbered_node, run_vm};
-use unibody_state::planner;
+use unibody_state::fixtures::{
+    Fixture, add_disk_of, attach, create_striped, create_vm, named, numbered_node, run_vm,
+};
+use unibody_state::{FORMAT, SnapshotCommand, planner};
 
 use super::*;
 
@@ -225,4 +227,27 @@ fn a_node_owns_no_more_volumes_than_its_data_plane_supports() {
     // With this format, every node supports more volumes.
     state.apply(&Command::UseFormat { format: 7 }).unwrap();
     assert_eq!(new_owners(&state, &health), [NodeId(1)]);
+}
+
+#[test]
+fn a_temporary_clone_goes_to_the_owner_of_its_base() {
+    let mut fixture = Fixture::new();
+    fixture.state = cluster(3);
+    fixture.state.apply_all([Command::UseFormat { format: FORMAT }]);
+    volume(&mut fixture.state, "v", Some(2));
+    fixture.take("v", "s").unwrap();
+    for (name, until, owner) in [("temporary", Some(9), 2), ("lasting", None, 3)] {
+        let clone = SnapshotCommand::Clone {
+            name: name.into(),
+            base: named(&fixture.state, "v"),
+            version: fixture.version("v", "s"),
+            until,
+            instance: 3,
+            chunks: vec![vec![DiskUuid(30)]; 12],
+        };
+        fixture.apply(clone).unwrap();
+        let commands = assign_owners(&fixture.state, &|_| NodeHealth::Up);
+        fixture.state.apply_all(commands);
+        assert_eq!(fixture.state.volumes[name].owner, Some(NodeId(owner)));
+    }
 }
