@@ -1,6 +1,6 @@
 //! restic's encryption and hashes, for the files that `rustic_core` does not write: locks, new backups, and what is mended.
 
-use aes256ctr_poly1305aes::aead::Aead;
+use aes256ctr_poly1305aes::aead::{Aead, AeadInPlace};
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key};
 use anyhow::{Result, anyhow};
 use rustic_core::Id;
@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
 const NONCE: usize = 16;
+const TAG: usize = 16;
 /// The first byte of a file whose JSON is compressed.
 pub(super) const COMPRESSED: u8 = 2;
 
@@ -39,8 +40,16 @@ impl Cipher {
 
     pub(super) fn seal(&self, plain: &[u8]) -> Result<Vec<u8>> {
         let nonce = &bytes_of(&Id::random())[..NONCE];
-        let sealed = Aes256CtrPoly1305Aes::new(&self.0).encrypt(nonce.into(), plain);
-        Ok([nonce, &sealed.map_err(|_| anyhow!("encryption has failed"))?].concat())
+        let mut sealed = Vec::with_capacity(NONCE + plain.len() + TAG);
+        sealed.extend_from_slice(nonce);
+        sealed.extend_from_slice(plain);
+        let tag = Aes256CtrPoly1305Aes::new(&self.0).encrypt_in_place_detached(
+            nonce.into(),
+            &[],
+            &mut sealed[NONCE..],
+        );
+        sealed.extend(tag.map_err(|_| anyhow!("encryption has failed"))?);
+        Ok(sealed)
     }
 
     /// `None` if the bytes are damaged.

@@ -186,9 +186,9 @@ impl Repository {
             }
             broken.insert(pack.id);
             if !parts.is_empty() {
-                let new = build(&self.cipher, &parts)?;
-                self.backend.write(FileType::Pack, &hash(&new), &new)?;
-                rescued.push(entry(&self.cipher, hash(&new), &new).context("a new pack has no header")?);
+                let (id, new) = build(&self.cipher, &parts)?;
+                self.backend.write(FileType::Pack, &id, &new)?;
+                rescued.push(entry(&self.cipher, id, &new).context("a new pack has no header")?);
             }
         }
         self.add_to_index(&rescued)?;

@@ -4,6 +4,7 @@ use anyhow::Result;
 use rustic_core::Id;
 use rustic_core::repofile::{BlobType, IndexBlob, IndexPack};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::cipher::{Cipher, bytes_of, hash};
 
@@ -49,22 +50,53 @@ fn parse_header(cipher: &Cipher, pack: &[u8]) -> Option<Vec<IndexBlob>> {
     (offset as usize == at).then_some(blobs)
 }
 
-/// A pack of parts that are encrypted already.
-pub(super) fn build(cipher: &Cipher, parts: &[(IndexBlob, Vec<u8>)]) -> Result<Vec<u8>> {
-    let (mut pack, mut header) = (Vec::new(), Vec::new());
-    for (blob, sealed) in parts {
-        let plain = blob.location.uncompressed_length;
+/// A pack that is being filled. Each part is hashed as it arrives, while it is in the processor's cache.
+#[derive(Default)]
+pub(super) struct Open {
+    bytes: Vec<u8>,
+    header: Vec<u8>,
+    hasher: Sha256,
+    pub(super) parts: usize,
+}
+
+impl Open {
+    /// The bytes of its parts.
+    pub(super) fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    /// Adds a part that is encrypted already.
+    pub(super) fn add(&mut self, blob: &IndexBlob, sealed: &[u8]) {
+        let (header, plain) = (&mut self.header, blob.location.uncompressed_length);
         let tree = if blob.tpe == BlobType::Tree { TREE } else { 0 };
         header.push(tree | plain.map_or(0, |_| COMPRESSED));
         header.extend(blob.location.length.to_le_bytes());
         header.extend(plain.into_iter().flat_map(|len| len.get().to_le_bytes()));
         header.extend(bytes_of(&blob.id));
-        pack.extend(sealed);
+        self.parts += 1;
+        self.append(sealed);
     }
-    let header = cipher.seal(&header)?;
-    pack.extend(&header);
-    pack.extend(u32::try_from(header.len())?.to_le_bytes());
-    Ok(pack)
+
+    fn append(&mut self, bytes: &[u8]) {
+        let at = self.bytes.len();
+        self.bytes.extend_from_slice(bytes);
+        self.hasher.update(&self.bytes[at..]);
+    }
+
+    /// Returns the name and the content of the pack.
+    pub(super) fn close(mut self, cipher: &Cipher) -> Result<(Id, Vec<u8>)> {
+        let header = cipher.seal(&self.header)?;
+        self.append(&header);
+        self.append(&u32::try_from(header.len())?.to_le_bytes());
+        Ok((Id::new(self.hasher.finalize().into()), self.bytes))
+    }
+}
+
+/// The name and the content of a pack with these encrypted parts.
+pub(super) fn build(cipher: &Cipher, parts: &[(IndexBlob, Vec<u8>)]) -> Result<(Id, Vec<u8>)> {
+    let mut pack = Open::default();
+    parts.iter().for_each(|(blob, sealed)| pack.add(blob, sealed));
+    pack.close(cipher)
 }
 
 /// The content of a part. `None` if it is damaged.
@@ -107,7 +139,8 @@ mod tests {
             part("tree", 40, Some(9)),
             part("data", 80, Some(1)),
         ];
-        let mut pack = build(&cipher, &parts).unwrap();
+        let (id, mut pack) = build(&cipher, &parts).unwrap();
+        assert_eq!(id, hash(&pack));
         assert_eq!(parse_header(&cipher, &pack).unwrap(), parts.map(|(blob, _)| blob));
         for at in 0..pack.len() {
             assert_eq!(parse_header(&cipher, &pack[..at]), None);

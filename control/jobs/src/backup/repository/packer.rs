@@ -14,7 +14,7 @@ use rustic_core::{DataId, FileType, Id, TreeId};
 use super::backend::guard;
 use super::cipher::{COMPRESSED, Cipher, hash};
 use super::index::Index;
-use super::pack;
+use super::pack::{self, Open};
 
 /// Limits on a pack. Its usual size is in the repository's configuration.
 const PACK_PARTS_MAX: usize = 10_000;
@@ -22,13 +22,6 @@ const PACK_BYTES_MAX: u64 = 1 << 30;
 /// An index file is written when it has so many parts, or is so old.
 const INDEX_PARTS_MAX: usize = 50_000;
 const INDEX_AGE_MAX: Duration = Duration::from_secs(5 * 60);
-
-/// A pack that is being filled.
-#[derive(Default)]
-struct Open {
-    parts: Vec<(IndexBlob, Vec<u8>)>,
-    bytes: u64,
-}
 
 struct Written {
     /// The packs that no index file has yet, and when the last such file was written.
@@ -92,9 +85,8 @@ impl<'a> Packer<'a> {
             "data has changed while it was encrypted: test the memory of this machine"
         );
         let mut open = guard(open);
-        open.bytes += sealed.len() as u64;
-        open.parts.push((blob, sealed));
-        if open.bytes < self.pack_bytes(kind) && open.parts.len() < PACK_PARTS_MAX {
+        open.add(&blob, &sealed);
+        if open.size() < self.pack_bytes(kind) && open.parts < PACK_PARTS_MAX {
             return Ok(());
         }
         // The next pack is filled while this one is written, but no third one.
@@ -113,13 +105,12 @@ impl<'a> Packer<'a> {
         (u64::from(least) + u64::from(factor) * size.isqrt()).min(PACK_BYTES_MAX.min(most.into()))
     }
 
-    fn write_pack(&self, Open { parts, .. }: Open, written: &mut Written) -> Result<()> {
-        if parts.is_empty() {
+    fn write_pack(&self, open: Open, written: &mut Written) -> Result<()> {
+        if open.parts == 0 {
             return Ok(());
         }
-        let bytes = pack::build(self.cipher, &parts)?;
-        drop(parts);
-        let mut entry = pack::entry(self.cipher, hash(&bytes), &bytes).context("a new pack has no header")?;
+        let (id, bytes) = open.close(self.cipher)?;
+        let mut entry = pack::entry(self.cipher, id, &bytes).context("a new pack has no header")?;
         entry.time = Some(Timestamp::now());
         self.index.backend.write(FileType::Pack, &entry.id, &bytes)?;
         self.index.backend.run().packs.insert(entry.id);
