@@ -24,10 +24,11 @@ use backend::{Backend, guard};
 use cipher::{Cipher, hash};
 pub(super) use index::{Files, Index};
 pub(super) use lock::Lock;
+use rayon::prelude::*;
 use rustic_core::jiff::{Timestamp, Zoned};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, RepositoryBackends, RepositoryOptions,
+    ConfigOptions, Credentials, FileType, Id, KeyOptions, OpenStatus, RepositoryBackends, RepositoryOptions,
     TreeId,
 };
 use serde::{Deserialize, Serialize};
@@ -199,17 +200,23 @@ impl Repository {
 
     /// The backups, oldest first. Snapshots that other programs have made are left out.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+        let read = |(id, _): (Id, u32)| match self.backend.read(FileType::Snapshot, &id) {
+            Ok(sealed) => anyhow::Ok(Some((id, sealed))),
+            // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
+            Err(error) => match self.backend.list(FileType::Snapshot)? {
+                now if now.iter().any(|(there, _)| *there == id) => Err(error),
+                _ => Ok(None),
+            },
+        };
+        let files: Result<Vec<_>> = self
+            .backend
+            .list(FileType::Snapshot)?
+            .into_par_iter()
+            .map(read)
+            .collect();
         let mut backups = Vec::new();
-        for (id, _) in self.backend.list(FileType::Snapshot)? {
+        for (id, sealed) in files?.into_iter().flatten() {
             let name = id.to_hex();
-            let sealed = match self.backend.read(FileType::Snapshot, &id) {
-                Ok(sealed) => sealed,
-                // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
-                Err(error) => match self.backend.list(FileType::Snapshot)? {
-                    now if now.iter().any(|(there, _)| *there == id) => return Err(error),
-                    _ => continue,
-                },
-            };
             match self.cipher.open_json::<SnapshotFile>(&sealed) {
                 Ok(Some(snapshot)) => backups.extend(Backup::of(&SnapshotFile {
                     id: id.into(),
