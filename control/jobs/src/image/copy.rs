@@ -121,8 +121,14 @@ pub(crate) fn write_range(volume: &mut Client, at: u64, data: &[u8]) -> Result<(
 
 /// Reads whole sectors of a volume. After an error, requests may still be in flight: do not use the client again.
 pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u8]> {
+    read_slots(volume, at, len, |_| true)
+}
+
+/// The same for some slots. The others keep what they had.
+fn read_slots(volume: &mut Client, at: u64, len: usize, is_wanted: impl Fn(usize) -> bool) -> Result<&[u8]> {
     let mut left = [0; PIECES];
-    for (slot, offset) in (0..len).step_by(PIECE).enumerate() {
+    for slot in (0..len.div_ceil(PIECE)).filter(|&slot| is_wanted(slot)) {
+        let offset = slot * PIECE;
         volume.read(at + offset as u64, offset, PIECE.min(len - offset), slot);
         left[slot] += 1;
     }
@@ -133,17 +139,13 @@ pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u
 /// Like [`read_range`], but fills only the MiBs of `bytes` that have a bit in `wanted`. Returns how many bytes these are.
 pub(crate) fn read_parts(volume: &mut Client, at: u64, wanted: u16, bytes: &mut [u8]) -> Result<usize> {
     const { assert!(PIECE as u64 == unibody_client::snapshots::CHANGE_PART_BYTES) };
-    let (mut left, mut read) = ([0; PIECES], 0);
-    let mut parts: Vec<_> = bytes.chunks_mut(PIECE).enumerate().collect();
-    parts.retain(|(slot, _)| wanted >> slot & 1 != 0);
-    for (slot, part) in &parts {
-        volume.read(at + (slot * PIECE) as u64, slot * PIECE, part.len(), *slot);
-        left[*slot] += 1;
-    }
-    complete_all(volume, &mut left)?;
-    for (slot, part) in parts {
-        part.copy_from_slice(volume.memory(slot * PIECE, part.len()));
-        read += part.len();
+    let is_wanted = |slot: usize| wanted >> slot & 1 != 0;
+    let (memory, mut read) = (read_slots(volume, at, bytes.len(), is_wanted)?, 0);
+    for (slot, part) in bytes.chunks_mut(PIECE).enumerate() {
+        if is_wanted(slot) {
+            part.copy_from_slice(&memory[slot * PIECE..][..part.len()]);
+            read += part.len();
+        }
     }
     Ok(read)
 }

@@ -102,14 +102,12 @@ pub(in crate::backup) struct Lock {
     renewal: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
-/// Who else has a lock that conflicts. Removes stale locks, but by their age only if they are in the way: a clock may be
-/// wrong.
-fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Option<String>> {
+/// The locks of others, with the names of their files.
+fn others(backend: &Backend, cipher: &Cipher) -> Result<Vec<(String, LockFile)>> {
     let (own, mut listings) = (backend.lock_name().clone(), 0);
-    // Some servers allow no removal, and each attempt takes long.
-    let mut may_remove = true;
     'list: loop {
         listings += 1;
+        let mut locks = Vec::new();
         for (name, _) in backend.storage.list(LOCKS)? {
             if name.parse::<Id>().is_err() || own.as_ref() == Some(&name) {
                 continue;
@@ -120,46 +118,44 @@ fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Optio
                 sealed => sealed?,
             };
             // A file that is cut short has never been a lock.
-            let Some(other) = cipher.open_json::<LockFile>(&sealed)? else {
-                continue;
-            };
-            let conflicts = exclusive || other.exclusive;
-            if other.is_stale() {
-                // Its owner must be able to find out before anything happens that conflicts with it.
-                if conflicts && own.is_some() {
-                    backend.storage.remove((LOCKS, &name))?;
-                } else if may_remove && (conflicts || other.is_dead()) {
-                    may_remove = backend.storage.remove((LOCKS, &name)).is_ok();
-                }
-            } else if conflicts {
-                ensure!(
-                    !other.is_old(),
-                    "{} has left a lock in the repository at {:.19}: if it has ended, run `restic unlock`",
-                    other.owner(),
-                    other.time
-                );
-                return Ok(Some(other.owner()));
-            }
+            locks.extend(cipher.open_json::<LockFile>(&sealed)?.map(|lock| (name, lock)));
         }
-        return Ok(None);
+        return Ok(locks);
     }
+}
+
+/// Who else has a lock that conflicts. Removes stale locks, but by their age only if they are in the way: a clock may be
+/// wrong.
+fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Option<String>> {
+    let is_locked = backend.lock_name().is_some();
+    // Some servers allow no removal, and each attempt takes long.
+    let mut may_remove = true;
+    for (name, other) in others(backend, cipher)? {
+        let conflicts = exclusive || other.exclusive;
+        if other.is_stale() {
+            // Its owner must be able to find out before anything happens that conflicts with it.
+            if conflicts && is_locked {
+                backend.storage.remove((LOCKS, &name))?;
+            } else if may_remove && (conflicts || other.is_dead()) {
+                may_remove = backend.storage.remove((LOCKS, &name)).is_ok();
+            }
+        } else if conflicts {
+            ensure!(
+                !other.is_old(),
+                "{} has left a lock in the repository at {:.19}: if it has ended, run `restic unlock`",
+                other.owner(),
+                other.time
+            );
+            return Ok(Some(other.owner()));
+        }
+    }
+    Ok(None)
 }
 
 /// Whether another program seems to be at work in the repository.
 pub(super) fn has_company(backend: &Backend, cipher: &Cipher) -> bool {
-    let own = backend.lock_name().clone();
-    let read = |name: &str| {
-        let sealed = backend.storage.read((LOCKS, name), None).ok()?;
-        cipher.open_json::<LockFile>(&sealed).ok()?
-    };
-    backend
-        .storage
-        .list(LOCKS)
-        .unwrap_or_default()
-        .iter()
-        .any(|(name, _)| {
-            own.as_ref() != Some(name) && read(name).is_some_and(|other| !other.is_old() && !other.is_dead())
-        })
+    let locks = others(backend, cipher).unwrap_or_default();
+    locks.iter().any(|(_, other)| !other.is_old() && !other.is_dead())
 }
 
 /// Writes a lock file, and returns its name.
@@ -280,8 +276,10 @@ mod tests {
         let shared = [take(&a, false).unwrap(), take(&b, false).unwrap()];
         renew(&a, &cipher, false).unwrap();
         assert!(take(&c, true).is_none() && a.confirm_lock().is_ok());
+        assert!(has_company(&a, &cipher));
         drop(shared);
         let _exclusive = take(&c, true).unwrap();
+        assert!(!has_company(&c, &cipher));
         assert!(take(&a, false).is_none() && take(&b, true).is_none());
         let name = c.lock_name().clone().unwrap();
         a.storage.remove((LOCKS, &name)).unwrap();
