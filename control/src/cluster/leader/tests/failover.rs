@@ -236,14 +236,14 @@ fn a_temporary_clone_goes_to_the_owner_of_its_base() {
     fixture.state.apply_all([Command::UseFormat { format: FORMAT }]);
     volume(&mut fixture.state, "v", Some(2));
     fixture.take("v", "s").unwrap();
-    for (name, until, owner) in [("temporary", Some(9), 2), ("lasting", None, 3)] {
+    for (name, until, owner) in [("temporary", Some(9), 2), ("lasting", None, 1)] {
         let clone = SnapshotCommand::Clone {
             name: name.into(),
             base: named(&fixture.state, "v"),
             version: fixture.version("v", "s"),
             until,
             instance: 3,
-            chunks: vec![vec![DiskUuid(30)]; 12],
+            chunks: vec![vec![DiskUuid(10), DiskUuid(30)]; 12],
         };
         fixture.apply(clone).unwrap();
         let commands = assign_owners(&fixture.state, &|_| NodeHealth::Up);
