@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
+use rayon::prelude::*;
 use rustic_core::repofile::PackId;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 use unibody_state::BackupRepository;
@@ -20,6 +21,8 @@ use crate::caller::Caller;
 
 /// The directory of locks.
 pub(super) const LOCKS: &str = "locks";
+/// How many files or parts are fetched at a time.
+pub(super) const READERS: usize = 8;
 
 /// What has happened in a backup or a prune.
 #[derive(Default)]
@@ -155,6 +158,21 @@ impl Backend {
             files.retain(|(id, _)| !damaged.contains(id));
         }
         Ok(files)
+    }
+
+    /// Calls `read` for all files of a kind, a few at a time. The results are in the order of the listing.
+    pub(super) fn read_all<T: Send>(
+        &self,
+        kind: FileType,
+        read: impl Fn(Id) -> Result<T> + Sync,
+    ) -> Result<Vec<T>> {
+        let files = Backend::list(self, kind)?;
+        let share = (files.len() / READERS).max(1);
+        files
+            .into_par_iter()
+            .with_min_len(share)
+            .map(|(id, _)| read(id))
+            .collect()
     }
 
     /// The size of each pack.

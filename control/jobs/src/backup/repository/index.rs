@@ -10,12 +10,10 @@ use rustic_core::repofile::{BlobType, Chunker, Node, PackId};
 use rustic_core::{DataId, IndexedFullStatus, PackedId, TreeId};
 
 use super::Backup;
-use super::backend::{Backend, guard};
+use super::backend::{Backend, READERS, guard};
 use super::cipher::hash;
 use crate::space::Amount;
 
-/// How many parts of a file are fetched at a time.
-const READERS: usize = 8;
 /// Encryption and compression add less than this to a part, bytes.
 const OVERHEAD: u32 = 512;
 

@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
-use rayon::prelude::*;
 use rustic_core::repofile::{IndexBlob, IndexFile, IndexPack, PackId};
 use rustic_core::{FileType, Id};
 
@@ -39,20 +38,14 @@ impl Repository {
     /// The intact index files. From now on the library does not see the others.
     pub(super) fn index_files(&self) -> Result<IndexFiles> {
         let read = || {
-            let open = |(id, _): (Id, u32)| -> Result<(Id, Option<IndexFile>)> {
+            let open = |id: Id| -> Result<(Id, Option<IndexFile>)> {
                 Ok((
                     id,
                     self.cipher.open_json(&self.backend.read(FileType::Index, &id)?)?,
                 ))
             };
-            let opened: Result<Vec<_>> = self
-                .backend
-                .list(FileType::Index)?
-                .into_par_iter()
-                .map(open)
-                .collect();
             let mut files = Vec::new();
-            for (id, file) in opened? {
+            for (id, file) in self.backend.read_all(FileType::Index, open)? {
                 match file {
                     Some(file) => files.push((id, file)),
                     None => {

@@ -24,7 +24,6 @@ use backend::{Backend, guard};
 use cipher::{Cipher, hash};
 pub(super) use index::{Files, Index};
 pub(super) use lock::Lock;
-use rayon::prelude::*;
 use rustic_core::jiff::{Timestamp, Zoned};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
@@ -200,7 +199,7 @@ impl Repository {
 
     /// The backups, oldest first. Snapshots that other programs have made are left out.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
-        let read = |(id, _): (Id, u32)| match self.backend.read(FileType::Snapshot, &id) {
+        let read = |id: Id| match self.backend.read(FileType::Snapshot, &id) {
             Ok(sealed) => anyhow::Ok(Some((id, sealed))),
             // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
             Err(error) => match self.backend.list(FileType::Snapshot)? {
@@ -208,14 +207,9 @@ impl Repository {
                 _ => Ok(None),
             },
         };
-        let files: Result<Vec<_>> = self
-            .backend
-            .list(FileType::Snapshot)?
-            .into_par_iter()
-            .map(read)
-            .collect();
+        let files = self.backend.read_all(FileType::Snapshot, read)?;
         let mut backups = Vec::new();
-        for (id, sealed) in files?.into_iter().flatten() {
+        for (id, sealed) in files.into_iter().flatten() {
             let name = id.to_hex();
             match self.cipher.open_json::<SnapshotFile>(&sealed) {
                 Ok(Some(snapshot)) => backups.extend(Backup::of(&SnapshotFile {
