@@ -183,7 +183,11 @@ impl World {
     /// Gives a volume to another node, as a failover does.
     fn give(&mut self, name: &str, node: u64) {
         let generation = self.state.volumes[name].generation;
-        self.state.apply_all([attach(name, NodeId(node), generation)]);
+        self.state.apply_all([Command::Handover {
+            name: name.into(),
+            generation,
+            to: NodeId(node),
+        }]);
     }
 
     fn alert(&self) -> Option<String> {
