@@ -40,6 +40,9 @@ struct Args {
     /// The length of a run.
     #[arg(long, default_value = "10", default_value_if("quick", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     seconds: u32,
+    /// The runs of each load.
+    #[arg(long, default_value = "5", default_value_if("quick", "true", "1"), value_parser = value_parser!(u8).range(1..))]
+    runs: u8,
     /// The directory for devices, raw files and repositories.
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
@@ -172,7 +175,7 @@ fn loads(args: &Args, sites: &[Site], fresh: &Metered, mib: Range<u64>) {
 
     // A test leaves the machine's Vitastor alone.
     let vitastor = args.bench.then(|| Vitastor::find(args.bytes())).flatten();
-    let (runs, step) = if args.quick { (1, 3) } else { (5, 1) };
+    let (runs, step) = (usize::from(args.runs), if args.quick { 3 } else { 1 });
     for (row, (work, options)) in WORKS.into_iter().enumerate().step_by(step) {
         let mut aged = vec![Vec::new(); sites.len()];
         let mut peers = [FRESH, "aged and alone", "Vitastor with a snapshot"].map(|name| (name, Vec::new()));
