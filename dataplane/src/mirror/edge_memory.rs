@@ -1,7 +1,7 @@
 //! Memory for the edge blocks of unaligned writes: a pair of blocks for each piece that reads its edges.
 //!
 //! There are [`Limits::edges`](super::Limits::edges) pairs, plus one for each pair that a late read may still write to.
-//! Pairs are allocated on first use and kept. If none is free, pieces queue here.
+//! Pairs are mapped in groups on first use, and kept. If none is free, pieces queue here.
 
 use std::collections::VecDeque;
 
@@ -13,15 +13,27 @@ pub(super) const TAIL: u8 = 2;
 
 /// No pair.
 pub(super) const NO_PAIR: u16 = u16::MAX;
+/// Pairs in one mapping. Those that are never used take no memory.
+const GROUP: u16 = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct EdgeMemory {
-    pairs: Vec<Arena>,
+    groups: Vec<Arena>,
+    /// Pairs that have been used.
+    pairs: u16,
     free: Vec<u16>,
     /// Pieces that wait for a pair, in order.
     waiting: VecDeque<u32>,
     /// Pairs that a late read may still write to.
     late: u16,
+}
+
+/// The group of a block, and its page there.
+fn locate(pair: u16, edge: u8) -> (usize, usize) {
+    (
+        usize::from(pair / GROUP),
+        2 * usize::from(pair % GROUP) + usize::from(edge == TAIL),
+    )
 }
 
 impl EdgeMemory {
@@ -30,11 +42,15 @@ impl EdgeMemory {
         if let Some(pair) = self.free.pop() {
             return Some(pair);
         }
-        if self.pairs.len() >= usize::from(limit) + usize::from(self.late) {
+        if self.pairs >= limit.saturating_add(self.late) {
             return None;
         }
-        self.pairs.push(Arena::new(2).ok()?);
-        Some(self.pairs.len() as u16 - 1)
+        if self.pairs.is_multiple_of(GROUP) {
+            self.groups.push(Arena::new(2 * usize::from(GROUP)).ok()?);
+            self.free.reserve(self.groups.len() * usize::from(GROUP));
+        }
+        self.pairs += 1;
+        Some(self.pairs - 1)
     }
 
     /// Frees a pair that no request refers to.
@@ -54,13 +70,13 @@ impl EdgeMemory {
     }
 
     pub(super) fn block(&self, pair: u16, edge: u8) -> Payload {
-        self.pairs[usize::from(pair)].payload(usize::from(edge == TAIL))
+        let (group, page) = locate(pair, edge);
+        self.groups[group].payload(page)
     }
 
     pub(super) fn fill_with_zeros(&mut self, pair: u16, edge: u8) {
-        self.pairs[usize::from(pair)]
-            .bytes_mut(usize::from(edge == TAIL), 1)
-            .fill(0);
+        let (group, page) = locate(pair, edge);
+        self.groups[group].bytes_mut(page, 1).fill(0);
     }
 
     pub(super) fn wait(&mut self, piece: u32) {

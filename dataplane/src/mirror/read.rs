@@ -72,7 +72,7 @@ impl Mirror {
         let (piece, (op, extent, disk)) = (&self.pieces[p], self.last_read);
         let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
         // Nodes from before stamps join no reads.
-        (follows && self.stamp().is_set()).then_some(disk)
+        (follows && self.is_upgraded()).then_some(disk)
     }
 
     /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may
