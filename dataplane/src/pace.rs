@@ -7,11 +7,15 @@
 //!
 //! No capacity of a disk or link is assumed. A floor keeps guests from stopping a rebuild.
 //!
-//! Sweeps can wait, so they have a lower floor and may make fewer requests slow. While any disk is short of space, or a sweep
-//! is overdue, they are paced like rebuilds.
+//! Sweeps can wait, so they have a lower floor and may make fewer requests slow. While any disk is short of space, or something
+//! waits for a sweep, they are paced like rebuilds.
+//!
+//! These floors are fixed. A large backlog has a higher one, which follows from its deadline: the regions that are due by it begin
+//! whatever the rate is, and [`DueTurns`] only limits how many run at a time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::ids::VolumeIndex;
 use crate::mirror::Allowance;
 
 /// A request is slow if it takes this many times the baseline, plus [`SLACK_US`]. That leaves room below 1.5.
@@ -36,6 +40,9 @@ pub const UNPACED: Allowance = Allowance {
 };
 /// Further ones while the rate is not used up, as when the round trips of a region are slow.
 const EXTRA_TASKS: u64 = 3;
+/// Due regions at a time, or one for each disk of the reactor if that is more. This is all that protects guests from
+/// work that the disks cannot finish in time.
+const DUE_TASKS: u16 = 4;
 /// Guests count as active, and copying as going on, for this long after the last sign of it, milliseconds.
 const HOLD_MS: u64 = 1_000;
 /// The first counts of other nodes arrive within this time. Until then there may be guests.
@@ -318,6 +325,36 @@ impl Pacer {
             };
         }
         self.rate = self.rate.clamp(urgency.floor, CEILING);
+    }
+}
+
+/// Shares a reactor's tasks for due regions among its volumes, in turns.
+#[derive(Debug, Default)]
+pub struct DueTurns {
+    /// The volume that had the last turn.
+    last: Option<VolumeIndex>,
+}
+
+impl DueTurns {
+    /// Which of the `due` volumes get how many further tasks, while `working` ones are in progress on a reactor with so many `disks`.
+    pub fn grant<'a>(
+        &mut self,
+        due: &'a mut [VolumeIndex],
+        working: u16,
+        disks: u16,
+        allowance: Allowance,
+    ) -> impl Iterator<Item = (VolumeIndex, u16)> + use<'a> {
+        let most = disks.max(DUE_TASKS);
+        let tasks = (most + allowance.tasks).saturating_sub(working).min(most);
+        due.sort_unstable();
+        due.rotate_left(due.partition_point(|&index| Some(index) <= self.last));
+        let chosen = &due[..due.len().min(tasks.into())];
+        self.last = chosen.last().copied().or(self.last);
+        let count = chosen.len() as u16;
+        chosen
+            .iter()
+            .zip(tasks..)
+            .map(move |(&index, rounded)| (index, rounded / count))
     }
 }
 

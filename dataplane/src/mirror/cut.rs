@@ -124,7 +124,7 @@ impl Mirror {
             false => View::All,
         };
         self.sweeps
-            .follow(history.unswept, self.config.chunks.len() as u32, self.now);
+            .follow(history.unswept, self.config.chunks.len() as u32);
     }
 
     /// Reports the cuts that are stable, and begins a round of flushes if that makes another one stable.

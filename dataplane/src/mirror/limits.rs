@@ -30,6 +30,8 @@ pub struct Limits {
     pub unstable_bytes: u64,
     /// Each region is verified once in this time, see `scrub`; zero: never.
     pub scrub_ms: u64,
+    /// Rebuilds, merges and coding have this long, and the driver calls [`Mirror::catch_up`]. Zero: no deadlines.
+    pub deadline_ms: u64,
     /// Each owner compares the regions that are not in doubt once, spread over this time; zero: at once.
     pub compare_ms: u64,
     /// Number of chunks that each tick starts to prepare in the background; at least 1.
@@ -60,6 +62,7 @@ impl Default for Limits {
             unstable_ms: 1_000,
             unstable_bytes: 64 << 20,
             scrub_ms: 0,
+            deadline_ms: 24 * 3_600_000,
             compare_ms: 0,
             prepare: 1_024,
             ripen_ms: 5_000,

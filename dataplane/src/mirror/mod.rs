@@ -18,7 +18,7 @@
 //!   status.
 //! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
 //!   an extent in a resync. `timeouts`: the timeout of operations. `sweep_queue`: regions to sweep.
-//!   `walk`: the progress of a pass.
+//!   `walk`: the progress of a pass. `deadline`: the least pace of background work.
 //!
 //! All other files only add methods to `Mirror`, and no file imports them:
 //! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
@@ -30,6 +30,7 @@
 //! * Snapshots: `cut` takes one, `sweep` and `merge` free what deleted ones held, `room` makes writes wait for that, `discard`
 //!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
 //! * `coding`: the stripes beneath a coded volume.
+//! * `catch_up`: background work that is due.
 //! * `status`, and `rest`: when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
@@ -49,6 +50,7 @@ mod audit;
 mod base_holes;
 mod bases;
 mod bytes;
+mod catch_up;
 mod chunk;
 mod chunk_table;
 mod coding;
@@ -57,6 +59,7 @@ mod conflicts;
 mod copy;
 mod create;
 mod cut;
+pub(crate) mod deadline;
 mod direct;
 mod discard;
 mod disk;
@@ -119,6 +122,7 @@ use std::collections::BTreeMap;
 use agenda::Agenda;
 use chunk_table::Chunks;
 use conflicts::Conflicts;
+use deadline::Deadline;
 use disk::Disks;
 use edge_memory::EdgeMemory;
 use flushes::Flushes;
@@ -133,8 +137,9 @@ use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
 pub use types::{
-    Allowance, Backlog, BlockPlace, CodingStatus, Correction, DirectFlight, DirectRead, Divergence, Effect,
-    HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification, VolumeDisk,
+    Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, DirectFlight, DirectRead,
+    Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification,
+    VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;
@@ -182,6 +187,11 @@ pub struct Mirror {
     interrupted: Vec<torn::Interrupted>,
     compares: Compares,
     scrub: Scrub,
+    deadlines: [Deadline; Chore::ALL.len()],
+    /// Due regions begin while there are fewer background tasks than this.
+    due_tasks: u16,
+    /// The chore that had the last turn at them.
+    due_turn: usize,
     hashing: Option<hash::Hashing>,
     verifying: verify::Verifying,
     // Snapshots.
@@ -259,6 +269,12 @@ impl Mirror {
             interrupted: Vec::new(),
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
+            deadlines: Chore::ALL.map(|chore| match chore {
+                Chore::Scrub => Deadline::new(chore, limits.scrub_ms),
+                _ => Deadline::new(chore, limits.deadline_ms),
+            }),
+            due_tasks: 0,
+            due_turn: 0,
             hashing: None,
             verifying: verify::Verifying::default(),
             cuts: cut::Cuts::default(),
@@ -266,7 +282,7 @@ impl Mirror {
             view: View::All,
             bases: Vec::new(),
             base_holes: base_holes::BaseHoles::default(),
-            sweeps: SweepQueue::default(),
+            sweeps: SweepQueue::new(limits.deadline_ms > 0),
             young_zeros: young_zeros::YoungZeros::default(),
             crowded: Vec::new(),
             crowded_until: 0,
@@ -284,6 +300,7 @@ impl Mirror {
             counts: Counts::default(),
         };
         mirror.take_config(config, &mut Vec::new());
+        mirror.inherit_sweeps();
         mirror
     }
 
@@ -390,6 +407,7 @@ impl Mirror {
         self.prepare_some(self.limits.prepare);
         self.unload_some();
         self.pace_compares();
+        self.tick_deadlines();
         self.scrub();
         self.pump(out);
     }

@@ -2,11 +2,12 @@
 //!
 //! 1. Regions that operations wait for.
 //! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
-//! 3. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
+//! 3. Regions that are due by their deadline (`catch_up`).
+//! 4. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
 //!    begin, since a chunk is safe only when all of it is copied. On full disks the visits that free
 //!    discarded stripes go before them.
-//! 4. Sweeps (`sweep`), then visits (`coding`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
-//! 5. Background comparisons (`scrub`).
+//! 5. Sweeps (`sweep`), then visits (`coding`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
+//! 6. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
 
@@ -101,15 +102,19 @@ impl Mirror {
         let hashes = self.hashing.as_ref().and_then(|hashing| hashing.walk.next());
         let checks =
             (hashes.map(|_| Backlog::Hashing)).or_else(|| self.next_to_verify().map(|_| Backlog::Verifying));
-        let mirrors = self.sync_queue.backlog().or(self.sweeps.backlog()).or(checks);
+        let mirrors = self
+            .sync_queue
+            .backlog()
+            .or(self.sweeps.backlog(&self.config.history))
+            .or(checks);
         let all = if self.coding.is_on {
             mirrors.into_iter().chain(self.coding_backlog()).min()
         } else {
             mirrors
         };
-        // A guest's discards can queue regions faster than a sweep at its low pace takes them.
+        // An operator waits for these checks, and they wait for the sweep.
         let all = match (all, checks) {
-            (Some(Backlog::Sweep), Some(_)) => Some(Backlog::OverdueSweep),
+            (Some(Backlog::Sweep), Some(_)) => Some(Backlog::UrgentSweep),
             _ => all,
         };
         all.filter(|_| self.is_active())
@@ -191,7 +196,7 @@ impl Mirror {
             self.sync_queue.chunks.go_to(c + 1);
             return Some((c, self.take_turn(c, regions), Work::Resync));
         }
-        if let Some(picked) = self.pick_to_make_room() {
+        if let Some(picked) = self.pick_to_make_room().or_else(|| self.pick_due()) {
             return Some(picked);
         }
         if self.sync_queue.is_allowed()
@@ -238,7 +243,7 @@ impl Mirror {
         self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64
     }
 
-    fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
         for rank in 0..self.sync_queue.rebuilds.len() {
             let mut from = 0;
             while let Some(c) = self.sync_queue.rebuilds[rank].next(from) {

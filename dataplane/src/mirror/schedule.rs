@@ -73,6 +73,8 @@ pub(super) struct Scrub {
     at: u64,
     /// How often it has passed the end of the volume.
     rounds: u64,
+    /// The regions that were taken since the last round by deadline ended.
+    pub(super) taken: u64,
     /// Since when paced work has been waiting.
     backlog_since: Option<u64>,
 }
@@ -113,9 +115,14 @@ impl Scrub {
             return None;
         }
         self.at += delay + share;
+        Some(self.advance(regions))
+    }
+
+    /// Takes the next of the volume's `regions`.
+    pub(super) fn advance(&mut self, regions: u64) -> u64 {
         self.rounds += self.region / regions;
         let region = self.region % regions;
         self.region = region + 1;
-        Some(region)
+        region
     }
 }

@@ -1,10 +1,11 @@
 //! Verifies and compares regions in the background. Otherwise corruption of data that is never read would go unnoticed
 //! until the last good copy is gone.
 //!
-//! Regions are verified one at a time, evenly over [`Limits::scrub_ms`]: all replicas of a region are read, checked and
-//! compared, and bad or differing blocks are rewritten (`sync`). Operations on the region wait for some milliseconds. A
-//! region is due after half of its share of the period. While the guest is busy, the scrub waits up to the other half
-//! for an idle moment.
+//! Regions are verified evenly over [`Limits::scrub_ms`]: all replicas of a region are read, checked and
+//! compared, and bad or differing blocks are rewritten (`sync`). Operations on the region wait for some milliseconds.
+//!
+//! The period is its deadline (`catch_up`). A mirror without deadlines keeps a fixed schedule: a region is due after half of its share
+//! of the period, and while the guest is busy, the scrub waits up to the other half for an idle moment.
 //!
 //! A checksum can miss a lost write. So some regions also have their bytes compared (`bytes`), others in each round.
 //!
@@ -15,8 +16,10 @@
 //! An owner begins at a place that depends on its generation, so that a volume that is attached often does
 //! not verify the same regions each time.
 
+use super::deadline::Remaining;
+use super::task::Work;
 use super::walk::split;
-use super::{Mirror, Phase};
+use super::{Chore, Mirror, Phase};
 
 /// The scrub compares the bytes of one region in so many.
 const THOROUGH_ONE_IN: u64 = 8;
@@ -60,6 +63,7 @@ impl Mirror {
     pub(super) fn scrub_due(&self) -> u64 {
         match self.limits.scrub_ms {
             0 => u64::MAX,
+            _ if self.has_deadlines() => self.deadlines[Chore::Scrub as usize].due_ms(),
             _ => self.scrub.due_ms(),
         }
     }
@@ -69,7 +73,31 @@ impl Mirror {
         self.limits.scrub_ms = 0;
     }
 
-    /// Queues the regions that are due for verification.
+    /// The regions that the present round has left.
+    pub(super) fn regions_to_scrub(&self) -> u64 {
+        match self.limits.scrub_ms {
+            0 => 0,
+            _ => self.regions() - self.scrub.taken,
+        }
+    }
+
+    /// Queues the next region, and returns it if it can begin now.
+    pub(super) fn pick_to_scrub(&mut self) -> Option<(u32, u8, Work)> {
+        let regions = self.regions();
+        let deadline = &mut self.deadlines[Chore::Scrub as usize];
+        deadline.begin();
+        self.scrub.taken = (self.scrub.taken + 1) % regions;
+        if self.scrub.taken == 0 {
+            deadline.tick(self.now, Remaining::default());
+        }
+        let next = self.scrub.advance(regions);
+        self.scrub_region(next);
+        let (c, region) = split(next);
+        let is_free = self.chunks[c as usize].busy() >> region & 1 == 0;
+        (is_free && self.may_sync(c)).then_some((c, region, Work::Resync))
+    }
+
+    /// Begins the scrub. Without deadlines, also queues the regions that are due.
     pub(super) fn scrub(&mut self) {
         let regions = self.regions();
         if self.limits.scrub_ms == 0 || self.phase != Phase::Serving || regions == 0 {
@@ -79,6 +107,9 @@ impl Mirror {
         if !self.scrub.has_begun() {
             let first = self.draw(regions);
             self.scrub.begin(first, now + share);
+        }
+        if self.has_deadlines() {
+            return;
         }
         let delay = if self.ops.live() > 0 { share } else { 0 };
         self.scrub.forgive(now, delay);
@@ -93,14 +124,18 @@ impl Mirror {
             let Some(region) = self.scrub.next(now, share, delay, regions) else {
                 return;
             };
-            let place = split(region);
-            self.load(place.0);
-            self.scrub_stripes(place);
-            let turn = region + self.scrub.rounds() + u64::from(self.config.generation.0);
-            match turn.is_multiple_of(THOROUGH_ONE_IN) {
-                true => self.check_bytes(place),
-                false => self.check_region(place),
-            }
+            self.scrub_region(region);
+        }
+    }
+
+    fn scrub_region(&mut self, region: u64) {
+        let place = split(region);
+        self.load(place.0);
+        self.scrub_stripes(place);
+        let turn = region + self.scrub.rounds() + u64::from(self.config.generation.0);
+        match turn.is_multiple_of(THOROUGH_ONE_IN) {
+            true => self.check_bytes(place),
+            false => self.check_region(place),
         }
     }
 }

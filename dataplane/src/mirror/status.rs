@@ -25,6 +25,7 @@ impl Mirror {
             degraded: tally.degraded > 0 || coding.away + coding.unbuilt + coding.rows_to_build > 0,
             exposed: tally.exposed as u32 + coding.exposed,
             coding,
+            chores: self.deadlines.map(|deadline| deadline.status()),
             hashes: self.hashing.as_ref().map(|hashing| super::HashPass {
                 regions_left: hashing.pass.regions_left + self.unproved_groups(),
                 ..hashing.pass

@@ -7,9 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use super::types::Backlog;
-
-/// A sweep is overdue if it has lasted so long, and then another snapshot is deleted.
-const OVERDUE_MS: u64 = 600_000;
+use crate::history::History;
+use crate::ids::REGIONS_PER_CHUNK;
 
 /// A region to visit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,17 +25,23 @@ pub(super) struct Visit {
 
 #[derive(Debug, Default)]
 pub(super) struct SweepQueue {
-    /// The value of [`History::unswept`](crate::history::History::unswept) when the pass began.
+    /// The value of [`History::unswept`] when the pass began.
     number: Option<u32>,
     /// The chunks that the pass has not reached, modulo `count`.
     chunks: Range<u32>,
     count: u32,
-    /// Since when the volume has been unswept. Zero if it was attached so, before the first tick.
-    since: u64,
-    is_overdue: bool,
+    /// The chunks whose first visit was taken and is not done.
+    opened: u32,
+    /// The regions that the pass has queued.
+    found: u64,
+    /// Another snapshot was deleted before the pass was complete.
+    is_overtaken: bool,
     /// The visits in order, and as a set.
     visits: VecDeque<Visit>,
     queued: BTreeSet<Visit>,
+    /// If present, the extra visits wait here. They take turns with the others, so that they do not hold up a pass.
+    extras: Option<VecDeque<Visit>>,
+    is_turn_of_extras: bool,
     /// Visits in progress.
     working: u32,
     /// How many of the queued visits are extra, and of those in progress.
@@ -46,53 +51,79 @@ pub(super) struct SweepQueue {
 }
 
 impl SweepQueue {
+    pub(super) fn new(takes_turns: bool) -> Self {
+        SweepQueue {
+            extras: takes_turns.then(VecDeque::new),
+            ..SweepQueue::default()
+        }
+    }
+
     /// Begins a pass over so many chunks. It starts where the one in progress is, so that frequent deletions do not keep
     /// the sweep from the last chunks.
     pub(super) fn begin(&mut self, number: Option<u32>, count: u32) {
         let next = self.chunks.start % self.count.max(1);
         (self.number, self.chunks, self.count) = (number, next..next + count, count);
+        self.found = 0;
     }
 
     /// Begins a pass if the history asks for another one.
-    pub(super) fn follow(&mut self, number: Option<u32>, chunks: u32, now: u64) {
-        if self.number.is_none() || number.is_none() || self.since == 0 {
-            (self.since, self.is_overdue) = (now, false);
-        }
+    pub(super) fn follow(&mut self, number: Option<u32>, chunks: u32) {
+        self.is_overtaken &= number.is_some();
         match number {
             Some(_) if number != self.number => {
-                self.is_overdue |= now.saturating_sub(self.since) > OVERDUE_MS;
+                self.is_overtaken = self.number.is_some();
                 self.begin(number, chunks);
             }
             _ => self.number = number,
         }
     }
 
+    /// Only a pass that ends before the next deletion lets the history forget a branch, and restores may wait for that.
     #[inline]
-    pub(super) fn backlog(&self) -> Option<Backlog> {
-        let backlog = if self.is_overdue {
-            Backlog::OverdueSweep
-        } else {
-            Backlog::Sweep
-        };
-        self.is_waiting().then_some(backlog)
+    pub(super) fn backlog(&self, history: &History) -> Option<Backlog> {
+        self.is_waiting()
+            .then(|| match self.is_overtaken && !history.branches.is_empty() {
+                true => Backlog::UrgentSweep,
+                false => Backlog::Sweep,
+            })
+    }
+
+    /// The regions that may need a visit, and the visits to come if the remaining chunks are like those so far.
+    pub(super) fn remaining(&self) -> (u64, u64) {
+        let (chunks, others) = (self.chunks.len() as u64, REGIONS_PER_CHUNK as u64 - 1);
+        let expected = chunks * self.found / (u64::from(self.count) - chunks).max(1);
+        let known = self.len() + chunks;
+        (
+            known + u64::from(self.working) + (chunks + u64::from(self.opened)) * others,
+            known + expected.min(chunks * others),
+        )
     }
 
     pub(super) fn add(&mut self, visit: Visit) {
-        if self.queued.insert(visit) {
-            self.visits.push_back(visit);
+        self.found += u64::from(!visit.is_extra);
+        self.push(visit);
+    }
+
+    /// Returns false if the visit is queued already.
+    fn push(&mut self, visit: Visit) -> bool {
+        let is_new = self.queued.insert(visit);
+        if is_new {
+            let extras = self.extras.as_mut().filter(|_| visit.is_extra);
+            extras.unwrap_or(&mut self.visits).push_back(visit);
             self.extra.0 += usize::from(visit.is_extra);
         }
+        is_new
     }
 
     /// The number of regions that wait.
     pub(super) fn len(&self) -> u64 {
-        self.visits.len() as u64
+        (self.visits.len() + self.extras.as_ref().map_or(0, VecDeque::len)) as u64
     }
 
     /// Whether a visit waits.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
-        !self.visits.is_empty() || !self.chunks.is_empty()
+        !self.visits.is_empty() || self.extra.0 > 0 || !self.chunks.is_empty()
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -104,26 +135,44 @@ impl SweepQueue {
     pub(super) fn complete(&self) -> Option<u32> {
         self.number.filter(|_| {
             self.chunks.is_empty()
-                && (self.visits.len(), self.working) == self.extra
+                && (self.len() as usize, self.working) == self.extra
                 && self.unflushed.iter().all(|(_, visit)| visit.is_extra)
         })
     }
 
     /// Starts the next visit. With `of_new_chunk`, prefers a chunk that the pass has not reached.
     pub(super) fn take(&mut self, of_new_chunk: bool) -> Option<Visit> {
-        let first = |chunk| Visit {
-            chunk: chunk % self.count,
-            is_first: true,
-            ..Visit::default()
-        };
-        let new = (of_new_chunk || self.visits.len() == self.extra.0).then(|| self.chunks.next().map(first));
-        let visit = new.flatten().or_else(|| self.visits.pop_front())?;
+        self.is_turn_of_extras ^= true;
+        let extra = (self.is_turn_of_extras && !of_new_chunk).then(|| self.take_extra());
+        let visit = extra
+            .flatten()
+            .or_else(|| self.open_chunk(of_new_chunk))
+            .or_else(|| self.visits.pop_front())
+            .or_else(|| self.take_extra())?;
         self.queued.remove(&visit);
         self.working += 1;
         if visit.is_extra {
             self.extra = (self.extra.0 - 1, self.extra.1 + 1);
         }
         Some(visit)
+    }
+
+    fn take_extra(&mut self) -> Option<Visit> {
+        self.extras.as_mut()?.pop_front()
+    }
+
+    /// The first visit of the next chunk, if that is preferred or only extra visits wait.
+    fn open_chunk(&mut self, is_preferred: bool) -> Option<Visit> {
+        if !is_preferred && self.len() > self.extra.0 as u64 {
+            return None;
+        }
+        let chunk = self.chunks.next()? % self.count;
+        self.opened += 1;
+        Some(Visit {
+            chunk,
+            is_first: true,
+            ..Visit::default()
+        })
     }
 
     /// Keeps a visit open until its merges are durable.
@@ -154,8 +203,8 @@ impl SweepQueue {
     pub(super) fn end(&mut self, visit: Visit, done: bool) {
         self.working -= 1;
         self.extra.1 -= u32::from(visit.is_extra);
-        if !done {
-            self.add(visit);
+        if done || !self.push(visit) {
+            self.opened -= u32::from(visit.is_first);
         }
     }
 }
@@ -173,7 +222,7 @@ mod tests {
             reached.push(visit.chunk);
         };
         for number in 1..=4 {
-            queue.follow(Some(number), 3, 0);
+            queue.follow(Some(number), 3);
             visit(&mut queue);
         }
         while queue.complete().is_none() {
@@ -185,7 +234,7 @@ mod tests {
     #[test]
     fn a_pass_waits_for_the_flush_of_its_merges_but_not_for_discards() {
         let mut queue = SweepQueue::default();
-        queue.follow(Some(1), 1, 0);
+        queue.follow(Some(1), 1);
         queue.add(Visit {
             is_extra: true,
             ..Visit::default()
@@ -199,23 +248,45 @@ mod tests {
     }
 
     #[test]
-    fn a_long_sweep_is_overdue_from_the_next_deletion_until_it_ends() {
-        let mut queue = SweepQueue::default();
-        for (number, now, is_overdue) in [
-            (Some(0), 0, false),
-            (Some(1), 2, false),
-            (Some(2), 2, false),
-            (Some(2), 4, false),
-            (Some(3), 4, true),
-            (None, 4, false),
-            (Some(4), 6, false),
-        ] {
-            queue.follow(number, 3, now * OVERDUE_MS);
-            assert_eq!(
-                queue.backlog() == Some(Backlog::OverdueSweep),
-                is_overdue,
-                "{number:?}"
-            );
+    fn a_pass_and_endless_discards_take_turns() {
+        let mut queue = SweepQueue::new(true);
+        queue.follow(Some(1), 10);
+        for chunk in 0..1_000 {
+            queue.add(Visit {
+                chunk,
+                is_extra: true,
+                ..Visit::default()
+            });
         }
+        while queue.complete().is_none() {
+            let visit = queue.take(false).unwrap();
+            if visit.is_first {
+                queue.add(Visit {
+                    region: 1,
+                    is_first: false,
+                    ..visit
+                });
+            }
+            queue.end(visit, true);
+        }
+        assert_eq!(queue.remaining(), (980, 980));
+    }
+
+    #[test]
+    fn the_visits_to_come_are_estimated_from_the_chunks_so_far() {
+        let mut queue = SweepQueue::new(true);
+        queue.follow(Some(1), 10);
+        for done in [false, true] {
+            let visit = queue.take(false).unwrap();
+            assert_eq!(queue.remaining(), (640, 9));
+            queue.end(visit, done);
+        }
+        (1..4).for_each(|region| {
+            queue.add(Visit {
+                region,
+                ..Visit::default()
+            })
+        });
+        assert_eq!(queue.remaining(), (3 + 9 * 64, 3 + 9 * 4));
     }
 }

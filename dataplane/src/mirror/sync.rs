@@ -45,10 +45,11 @@ impl Mirror {
             return;
         }
         if self.coding.is_on {
+            self.start_due_mends(out);
             self.start_mends(out);
         }
         let busy = self.tasks.iter().filter(|task| task.works()).count();
-        for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks)) {
+        for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks) + self.due_tasks) {
             let Some((c, region, work)) = self.pick() else {
                 return self.free_task_memory();
             };
@@ -81,6 +82,7 @@ impl Mirror {
         // Epoch zero is mostly the only one, and its digests name the highest, too.
         let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
+        self.count_begun(work);
         let task = &mut self.tasks[t];
         *task = Task {
             memory: task.memory.take(),
@@ -452,7 +454,11 @@ impl Mirror {
         let task = &self.tasks[t];
         if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
-            self.sweep_region(c, region);
+            match task.is_flawed || !self.has_deadlines() {
+                true => self.sweep_region(c, region),
+                // The scrub never ends, so a pass must not wait for its regions.
+                false => self.sweep_discards(c, region),
+            }
         } else if task.has_zeros && matches!(task.work, Work::Resync | Work::Rebuild) && self.is_upgraded() {
             // An earlier owner may have left them.
             self.sweep_later(c, region);

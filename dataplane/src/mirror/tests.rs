@@ -4,6 +4,7 @@ mod attach;
 mod background;
 mod coded;
 mod cuts;
+mod deadlines;
 mod late;
 mod looks;
 mod loss;
@@ -532,6 +533,7 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
     for scrub_ms in [0, 128_000] {
         let limits = Limits {
             scrub_ms,
+            deadline_ms: 0,
             ..Limits::default()
         };
         let mut scene = Scene::with(limits);

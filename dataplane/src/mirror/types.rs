@@ -156,14 +156,52 @@ pub enum Backlog {
     OneCopy,
     /// Another rebuild.
     Rebuild,
-    /// A sweep that does not keep up with the deletion of snapshots, or that a hashing or comparison waits for.
-    OverdueSweep,
+    /// A sweep or coding that something waits for.
+    UrgentSweep,
     /// The freeing of records that no view shows, and the coding of cold regions.
     Sweep,
     /// The hashing of replicas.
     Hashing,
     /// The comparison of all bytes.
     Verifying,
+}
+
+impl Backlog {
+    /// Whether it restores or moves copies.
+    pub fn is_rebuild(self) -> bool {
+        self <= Backlog::Rebuild
+    }
+}
+
+/// A kind of background work that has a deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chore {
+    /// Copying to new replicas and columns.
+    Rebuild,
+    /// Freeing what deleted snapshots and discards have left.
+    Merge,
+    /// Coding cold regions.
+    Code,
+    /// Verifying all regions.
+    Scrub,
+}
+
+impl Chore {
+    /// All kinds, in the order of their numbers.
+    pub const ALL: [Chore; 4] = [Chore::Rebuild, Chore::Merge, Chore::Code, Chore::Scrub];
+}
+
+/// The backlog of a chore at the last tick.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChoreStatus {
+    /// The regions that may need work.
+    pub regions: u64,
+    /// The time until its deadline.
+    pub ms_left: u64,
+    /// It should be done by now, so its rate is not limited.
+    pub is_hurried: bool,
+    /// It has missed its deadline.
+    pub is_behind: bool,
 }
 
 /// A block of one record.
@@ -316,6 +354,8 @@ pub struct MirrorStatus {
     pub exposed: u32,
     /// The coded layer. It also counts in `unavailable`, `degraded`, `exposed` and `regions_to_rebuild`.
     pub coding: CodingStatus,
+    /// The backlog of each of [`Chore::ALL`].
+    pub chores: [ChoreStatus; Chore::ALL.len()],
     /// The last pass that hashes the replicas.
     pub hashes: Option<HashPass>,
     /// Regions to be compared before their first I/O.

@@ -1,5 +1,7 @@
 //! The pacer against a model: nodes that share disks, whose latency grows with what all of them copy.
 
+mod days;
+
 use super::*;
 
 /// What the disks can copy without guests, bytes per second.
@@ -184,4 +186,18 @@ fn a_sweep_yields_more_than_a_rebuild_unless_a_disk_of_any_node_is_short_of_spac
     assert!(sweep.0 < 1.1 && sweep.1 < rebuild.1 / 2.0, "{sweep:?}");
     assert!(sweep.1 > 2.0 * PATIENT.floor as f64 / CAPACITY, "{sweep:?}");
     assert!(tight.1 > 0.8 * rebuild.1, "{tight:?}, {rebuild:?}");
+}
+
+#[test]
+fn volumes_take_turns_at_the_tasks_for_due_regions() {
+    let mut turns = DueTurns::default();
+    let mut grant = |working| {
+        let mut due = [7, 2, 5].map(VolumeIndex);
+        let grants = turns.grant(&mut due, working, 1, Allowance { tasks: 1, bytes: 0 });
+        Vec::from_iter(grants.map(|(index, tasks)| (index.0, tasks)))
+    };
+    assert_eq!(grant(0), [(2, 1), (5, 1), (7, 2)]);
+    assert_eq!(grant(3), [(2, 1), (5, 1)]);
+    assert_eq!(grant(5), []);
+    assert_eq!(grant(3), [(7, 1), (2, 1)]);
 }

@@ -1,7 +1,7 @@
 //! Feeds the reactor's [`Pacer`], and shares its allowance among the volumes that have something to copy.
 //!
 //! The most urgent volumes get it, and among equals the same ones until they are done. So few volumes hold memory for
-//! copies at a time. Only sweeps take turns.
+//! copies at a time. Only sweeps take turns. Regions that are due by a deadline need no allowance.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
 use crate::mirror::{Allowance, Backlog, SHORT_OF_SPACE};
-use crate::pace::{Counts, Pacer, Pressure, Tick, UNPACED};
+use crate::pace::{Counts, DueTurns, Pacer, Pressure, Tick, UNPACED};
 
 use super::Shard;
 
@@ -24,6 +24,10 @@ pub(super) struct Pacing {
     /// The volumes that had a backlog at the last tick, and those that got a part of the allowance.
     waiting: Vec<(Backlog, VolumeIndex)>,
     allowed: Vec<VolumeIndex>,
+    /// Those that had due regions, and whether any of them still has.
+    due: Vec<VolumeIndex>,
+    is_due_left: bool,
+    turns: DueTurns,
 }
 
 impl Pacing {
@@ -34,12 +38,15 @@ impl Pacing {
             counts: Counts::default(),
             waiting: Vec::with_capacity(VOLUMES_MAX),
             allowed: Vec::with_capacity(crate::pace::TASKS_MAX.into()),
+            due: Vec::with_capacity(VOLUMES_MAX),
+            is_due_left: false,
+            turns: DueTurns::default(),
         }
     }
 
     /// Whether a volume waits for the next tick.
     pub(super) fn is_awaited(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.waiting.is_empty() || self.is_due_left
     }
 }
 
@@ -51,7 +58,7 @@ fn choose(
     crowded: Option<VolumeIndex>,
 ) -> &[(Backlog, VolumeIndex)] {
     let class = |backlog| match backlog {
-        Backlog::OverdueSweep => Backlog::Sweep,
+        Backlog::UrgentSweep => Backlog::Sweep,
         other => other,
     };
     waiting.sort_unstable();
@@ -93,18 +100,26 @@ impl Shard {
     pub(super) fn pace(&mut self) {
         let mut waiting = std::mem::take(&mut self.pacing.waiting);
         waiting.clear();
-        let mut spent = 0;
+        let (mut spent, mut spent_beside) = (0, 0);
         let mut crowded = None;
         // A volume that copies, or has something to copy, is awake.
         for &index in self.schedule.awake() {
             if let Some(volume) = self.volumes.get_mut(index) {
-                spent += volume.mirror.take_spent();
+                let is_rebuilding = volume.mirror.backlog().is_some_and(Backlog::is_rebuild);
+                match is_rebuilding || self.pacing.allowed.contains(&index) {
+                    true => spent += volume.mirror.take_spent(),
+                    false => spent_beside += volume.mirror.take_spent(),
+                }
                 if let Some(backlog) = volume.mirror.backlog() {
                     waiting.push((backlog, index));
                     let waits = volume.mirror.waits_for_room() || volume.mirror.waits_for_coding();
                     crowded = crowded.or(waits.then_some(index));
                 }
             }
+        }
+        // The due merges of other volumes must not use up the rate of a rebuild.
+        if !waiting.iter().any(|(backlog, _)| backlog.is_rebuild()) {
+            spent += spent_beside;
         }
         let is_tight = self
             .local_disks
@@ -136,18 +151,41 @@ impl Shard {
             self.with_mirror(index, |mirror, out| {
                 // Writes that wait for the coding are slow because of the pace, so a lower pace would not help them.
                 let is_unpaced =
-                    mirror.waits_for_coding() && matches!(backlog, Backlog::Sweep | Backlog::OverdueSweep);
+                    mirror.waits_for_coding() && matches!(backlog, Backlog::Sweep | Backlog::UrgentSweep);
                 mirror.allow(if is_unpaced { UNPACED } else { part }, out);
             });
         }
         self.pacing.waiting = waiting;
+        self.catch_up(all);
+    }
+
+    /// Gives out the tasks for due regions until the next tick.
+    fn catch_up(&mut self, allowance: Allowance) {
+        let mut due = std::mem::take(&mut self.pacing.due);
+        due.clear();
+        let mut working = 0u16;
+        for &index in self.schedule.awake() {
+            if let Some(volume) = self.volumes.get(index) {
+                working = working.saturating_add(volume.mirror.background_tasks());
+                due.extend(volume.mirror.has_due_regions().then_some(index));
+            }
+        }
+        let disks = self.local_disks.stores().count() as u16;
+        for (index, tasks) in self.pacing.turns.grant(&mut due, working, disks, allowance) {
+            self.with_mirror(index, |mirror, out| mirror.catch_up(tasks, out));
+        }
+        self.pacing.is_due_left = due
+            .iter()
+            .filter_map(|&index| self.volumes.get(index))
+            .any(|volume| volume.mirror.has_due_regions());
+        self.pacing.due = due;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mirror::Backlog::{Hashing, OverdueSweep, Rebuild, Sweep};
+    use crate::mirror::Backlog::{Hashing, Rebuild, Sweep, UrgentSweep};
 
     #[test]
     fn sweeps_take_turns_behind_rebuilds_and_one_whose_writes_wait_comes_first() {
@@ -161,7 +199,7 @@ mod tests {
             );
             chosen.iter().map(|(_, index)| index.0).collect::<Vec<_>>()
         };
-        let sweeps = [Sweep, Hashing, OverdueSweep, Sweep];
+        let sweeps = [Sweep, Hashing, UrgentSweep, Sweep];
         assert_eq!(
             [0, 1, 2, 3].map(|turn| chosen(&sweeps, 1, turn, None)),
             [[2], [0], [3], [2]]

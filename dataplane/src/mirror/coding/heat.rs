@@ -13,6 +13,8 @@ use crate::stripe::Urge;
 
 /// Most errands that writes cause. Further regions wait until there are fewer, or until they are cold.
 const ERRANDS_MAX: usize = 1 << 14;
+/// A shorter period asks for haste: the coding is urgent if it does not keep up with it.
+const PATIENT_PERIOD_MS: u64 = 3_600_000;
 
 /// The regions of a chunk.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,7 +55,7 @@ pub(super) struct Heat {
     pub(super) ripening: u32,
     period: u32,
     period_began: Option<u64>,
-    /// Regions were still due when the last period ended.
+    /// Regions were still due when the last period ended, and that was short.
     is_overdue: bool,
     /// The next chunk of the search for due regions, and whether another search is needed.
     scan: Option<u32>,
@@ -284,7 +286,7 @@ impl Heat {
     pub(super) fn age(&mut self, now: u64, period_ms: u64) -> bool {
         let is_over = now >= *self.period_began.get_or_insert(now) + period_ms;
         if is_over {
-            self.is_overdue = self.queued() > 0;
+            self.is_overdue = period_ms < PATIENT_PERIOD_MS && self.queued() > 0;
             (self.period, self.period_began, self.scans_again) = (self.period + 1, Some(now), true);
         }
         if self.scan.is_none() && std::mem::take(&mut self.scans_again) {
@@ -336,9 +338,9 @@ impl Heat {
                     urge: Urge::Trim | Urge::Tidy,
                     ripe: None,
                 },
-            )) => Some(Backlog::OverdueSweep),
+            )) => Some(Backlog::UrgentSweep),
             errand => (errand.is_some() || self.due.1 > 0 && self.may_sink()).then_some(if self.is_overdue {
-                Backlog::OverdueSweep
+                Backlog::UrgentSweep
             } else {
                 Backlog::Sweep
             }),

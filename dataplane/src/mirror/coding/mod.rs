@@ -31,9 +31,11 @@ mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::deadline::Remaining;
 use super::types::CodingStatus;
-use super::{Backlog, Effect, Mirror, Phase};
+use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 use crate::config::Code;
+use crate::ids::REGIONS_PER_CHUNK;
 
 /// About so many chunks are looked at for an estimate.
 const SAMPLES: usize = 64;
@@ -117,13 +119,82 @@ impl Mirror {
     pub(super) fn coding_backlog(&self) -> Option<Backlog> {
         let is_leaving = self.next_to_leave().is_some();
         let visits = is_leaving
-            .then_some(Backlog::OverdueSweep)
+            .then_some(Backlog::UrgentSweep)
             .or(self.coding.heat.backlog(self.now));
         visits
             .into_iter()
             .chain(self.coding.groups.backlog())
             .min()
             .filter(|_| self.phase == Phase::Serving)
+    }
+
+    /// The coded layer's part of a chore.
+    pub(super) fn remaining_of_coding(&self, chore: Chore) -> Remaining {
+        let Coding {
+            heat, groups, is_on, ..
+        } = &self.coding;
+        let rows = |rows: u64, is_blocked| Remaining {
+            regions: rows,
+            tasks: rows,
+            is_blocked,
+        };
+        let [_, _, rows_to_build, _] = groups.tally;
+        let is_away = || {
+            let mut homes = self.config.code.columns.all_homes();
+            homes.any(|(home, _)| !self.disks[usize::from(self.disks.known(home.disk))].sealed)
+        };
+        match chore {
+            _ if !is_on => Remaining::default(),
+            Chore::Rebuild => rows(rows_to_build.into(), false),
+            Chore::Merge if !groups.unswept.is_empty() => rows(
+                u64::from(groups.unswept.len()) * REGIONS_PER_CHUNK as u64,
+                is_away(),
+            ),
+            Chore::Code => Remaining {
+                regions: heat.queued() + self.visits() as u64,
+                // One visit sinks a region, and an errand sheds it.
+                tasks: 2 * heat.queued() - heat.errands(),
+                is_blocked: heat.queued() > 0 && is_away(),
+            },
+            Chore::Merge | Chore::Scrub => Remaining::default(),
+        }
+    }
+
+    /// Begins the mends that are due by their deadline, each under an allowance of its own.
+    pub(super) fn start_due_mends(&mut self, out: &mut Vec<Effect>) {
+        loop {
+            let chore = match self.coding.groups.backlog() {
+                Some(backlog) if backlog.is_rebuild() => Chore::Rebuild,
+                Some(Backlog::Sweep) => Chore::Merge,
+                _ => return,
+            };
+            if !self.may_catch_up(chore) {
+                return;
+            }
+            let (tasks, bytes) = (self.sync_queue.paced + 1, u64::MAX);
+            let usual = std::mem::replace(&mut self.sync_queue.allowance, Allowance { tasks, bytes });
+            self.start_mends(out);
+            self.sync_queue.allowance = usual;
+            if self.sync_queue.paced < tasks {
+                return;
+            }
+            self.deadlines[chore as usize].begin();
+        }
+    }
+
+    pub(super) fn rows_in_repair(&self) -> usize {
+        let unpaced = self
+            .coding
+            .jobs
+            .iter()
+            .filter(|job| job.works() && !job.is_paced());
+        unpaced.filter(|job| job.cause == group::Cause::Repair).count()
+    }
+
+    /// The visits in progress.
+    fn visits(&self) -> usize {
+        self.coding.jobs.iter().filter(|job| job.visit.is_some()).count()
+            + self.tasks.iter().filter(|task| task.codes()).count()
     }
 
     /// When the coded layer needs the next tick.
@@ -149,9 +220,7 @@ impl Mirror {
     }
 
     pub(super) fn coding_status(&self) -> CodingStatus {
-        let Coding {
-            heat, groups, jobs, ..
-        } = &self.coding;
+        let Coding { heat, groups, .. } = &self.coding;
         let mut status = self.coding.counts;
         [
             status.exposed,
@@ -169,8 +238,7 @@ impl Mirror {
                 _ => &mut status.whole,
             } += count;
         }
-        let visits = jobs.iter().filter(|job| job.visit.is_some()).count()
-            + self.tasks.iter().filter(|task| task.codes()).count();
+        let visits = self.visits();
         status.regions_waiting = heat.pending() + (visits + self.coding.leaving.len()) as u64;
         (status.is_working, status.is_full) =
             (heat.queued() > 0 || visits > 0, heat.fill >= super::limits::FULL);

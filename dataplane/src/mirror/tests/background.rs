@@ -34,7 +34,7 @@ fn a_sweep_is_urgent_while_a_comparison_or_hashing_waits_for_it() {
             true => _ = scene.hash(1),
             false => scene.mirror.verify(1, 0, &mut scene.out),
         }
-        assert_eq!(scene.mirror.backlog(), Some(Backlog::OverdueSweep));
+        assert_eq!(scene.mirror.backlog(), Some(Backlog::UrgentSweep));
     }
 }
 

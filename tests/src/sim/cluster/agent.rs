@@ -139,6 +139,7 @@ impl Cluster {
             unstable_bytes: 1 << 20,
             io_timeout_ms: base.io_timeout_ms,
             scrub_ms: base.scrub_ms,
+            deadline_ms: 0,
             compare_ms: base.compare_ms,
             prepare: base.prepare(),
             versions: base.versions(),

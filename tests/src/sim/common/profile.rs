@@ -20,6 +20,9 @@ pub(crate) fn upgraded(seed: u64) -> u64 {
     seed.max(seed % UPGRADED + UPGRADED)
 }
 
+/// From this seed on, background work has deadlines in the simulator of a node.
+pub const WITH_DEADLINES: u64 = 1_000 * UPGRADED;
+
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
@@ -154,6 +157,11 @@ impl Profile {
             13 => Profile::older(seed),
             _ => profile,
         }
+    }
+
+    /// The deadline of background work. Zero: none.
+    pub fn deadline_ms(&self) -> u64 {
+        if self.seed >= WITH_DEADLINES { 2_000 } else { 0 }
     }
 
     /// Two copies, and a few kinds of faults that follow each other closely. Other profiles rarely draw that.

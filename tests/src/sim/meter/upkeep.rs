@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use unibody_dataplane::ids::EXTENT;
-use unibody_dataplane::mirror::OpKind;
+use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpKind};
 
 use super::{Cost, Load, Meter};
 
@@ -42,6 +42,23 @@ impl Meter {
         self.settle();
         assert_eq!(self.config.history.unswept, None, "the sweep should have ended");
         self.cost(count, (0, 0))
+    }
+
+    /// Discards a MiB, and replaces the owner before it can free that. The new one has half a minute.
+    pub fn discard_and_change_owner(&mut self, mib: u64) {
+        self.rest();
+        self.mirror.allow(Allowance::default(), &mut self.of_mirror);
+        self.stream(&[OpKind::Discard], mib..mib + 1);
+        self.rest();
+        self.config.generation.0 += 1;
+        let limits = Limits {
+            compare_ms: 6 * 3_600_000,
+            ..Limits::default()
+        };
+        self.mirror = Mirror::new(self.config.clone(), limits);
+        self.mirror.tick(self.now / 1000, &mut self.of_mirror);
+        self.attach();
+        self.settle();
     }
 
     /// The space that is in use on the disk.

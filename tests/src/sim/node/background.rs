@@ -1,7 +1,7 @@
 //! Does what a reactor and a drill do to a mirror's background work: in some runs rebuilds get a small, changing allowance, and
 //! the replicas are hashed or verified all the time.
 
-use unibody_dataplane::mirror::{Allowance, Correction, Divergence, Mirror, VolumeDisk};
+use unibody_dataplane::mirror::{Allowance, Backlog, Correction, Divergence, Mirror, VolumeDisk};
 
 use super::World;
 use crate::sim::common::content::SECTORS;
@@ -19,6 +19,23 @@ impl World {
 
     /// Gives the mirror its allowance until the next tick.
     pub(super) fn pace(&mut self) -> Checked {
+        if self.profile.deadline_ms() > 0 {
+            // In every other run, only the deadlines move the work.
+            let (tasks, is_starved) = (self.random.below(5) as u16, self.profile.seed.is_multiple_of(2));
+            self.mirror(|mirror, out| {
+                if is_starved {
+                    let has_no_deadline = mirror.backlog() == Some(Backlog::UrgentSweep);
+                    mirror.allow(
+                        Allowance {
+                            tasks: has_no_deadline.into(),
+                            bytes: u64::MAX,
+                        },
+                        out,
+                    );
+                }
+                mirror.catch_up(tasks, out);
+            })?;
+        }
         if !self.is_paced() {
             return Ok(());
         }

@@ -188,6 +188,7 @@ impl Rig {
                 let limits = Limits {
                     cold_ms: 200,
                     ripen_ms: 200,
+                    deadline_ms: 0,
                     compare_ms: 6 * 3_600_000,
                     ..Limits::default()
                 };

@@ -1,0 +1,122 @@
+//! Keeps the deadlines of background work (`deadline`). Regions that are due need no allowance, only the tasks that the driver grants
+//! for them. The chores take turns at these, so one that is behind does not stop the others.
+
+use super::deadline::Remaining;
+use super::task::Work;
+use super::{Backlog, Chore, Effect, Mirror, Phase};
+use crate::ids::BootId;
+
+impl Mirror {
+    pub(super) fn has_deadlines(&self) -> bool {
+        self.limits.deadline_ms > 0
+    }
+
+    /// Begins a pass if an earlier owner may have left discards to free. The coded layer finds its own.
+    pub(super) fn inherit_sweeps(&mut self) {
+        let (history, chunks) = (&self.config.history, &self.config.chunks);
+        let was_served = chunks
+            .lists()
+            .any(|(list, _)| list.iter().any(|slot| slot.boot != BootId::default()));
+        if was_served
+            && self.has_deadlines()
+            && self.is_upgraded()
+            && !history.is_plain()
+            && !history.is_coded
+        {
+            self.sweeps.begin(history.unswept, chunks.len() as u32);
+        }
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        self.backlog().is_some_and(Backlog::is_rebuild)
+    }
+
+    pub(super) fn tick_deadlines(&mut self) {
+        self.due_tasks = 0;
+        if !self.has_deadlines() || self.phase != Phase::Serving {
+            return;
+        }
+        let is_rebuilding = self.is_rebuilding();
+        for chore in Chore::ALL {
+            let ((regions, tasks), is_blocked) = match chore {
+                Chore::Rebuild => ((self.tally.unequal, self.tally.unequal), !is_rebuilding),
+                Chore::Merge => (self.sweeps.remaining(), is_rebuilding),
+                Chore::Code => ((0, 0), is_rebuilding || self.tally.degraded > 0),
+                Chore::Scrub => {
+                    let regions = self.regions_to_scrub();
+                    ((regions, regions), false)
+                }
+            };
+            let coded = self.remaining_of_coding(chore);
+            let remaining = Remaining {
+                regions: regions + coded.regions,
+                tasks: tasks + coded.tasks,
+                is_blocked: is_blocked || coded.is_blocked || self.tally.unavailable > 0,
+            };
+            self.deadlines[chore as usize].tick(self.now, remaining);
+        }
+    }
+
+    fn is_due(&self, chore: Chore) -> bool {
+        self.deadlines[chore as usize].is_due()
+            && self.phase == Phase::Serving
+            && match chore {
+                Chore::Rebuild => self.is_rebuilding(),
+                Chore::Merge | Chore::Code => self.backlog().is_some_and(|backlog| !backlog.is_rebuild()),
+                Chore::Scrub => self.limits.scrub_ms > 0,
+            }
+    }
+
+    /// Whether regions wait for [`Mirror::catch_up`].
+    pub fn has_due_regions(&self) -> bool {
+        Chore::ALL.into_iter().any(|chore| self.is_due(chore))
+    }
+
+    /// The regions and rows in which background work is moving or verifying data.
+    pub fn background_tasks(&self) -> u16 {
+        let verifying = self
+            .tasks
+            .iter()
+            .filter(|task| task.works() && task.verify && !task.work.is_paced());
+        self.sync_queue.paced + (verifying.count() + self.rows_in_repair()) as u16
+    }
+
+    /// Grants so many further tasks for due regions, until the next tick.
+    pub fn catch_up(&mut self, tasks: u16, out: &mut Vec<Effect>) {
+        self.due_tasks = self.background_tasks() + tasks;
+        self.sync_queue.tasks_due = true;
+        self.pump(out);
+    }
+
+    pub(super) fn may_catch_up(&self, chore: Chore) -> bool {
+        self.due_tasks > 0 && self.is_due(chore) && self.background_tasks() < self.due_tasks
+    }
+
+    pub(super) fn pick_due(&mut self) -> Option<(u32, u8, Work)> {
+        for _ in Chore::ALL {
+            self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
+            let picked = match Chore::ALL[self.due_turn] {
+                chore if !self.may_catch_up(chore) => None,
+                Chore::Rebuild => self.pick_rebuild(),
+                Chore::Merge => self.pick_to_sweep(),
+                Chore::Code => self.pick_to_code(),
+                Chore::Scrub => self.pick_to_scrub(),
+            };
+            if picked.is_some() {
+                return picked;
+            }
+        }
+        None
+    }
+
+    /// Counts a new task towards its deadline.
+    pub(super) fn count_begun(&mut self, work: Work) {
+        let chore = match work {
+            Work::Rebuild => Chore::Rebuild,
+            Work::Sweep(_) => Chore::Merge,
+            Work::Code(_) => Chore::Code,
+            Work::Resync | Work::Hash | Work::Verify => return,
+        };
+        self.deadlines[chore as usize].begin();
+    }
+}

@@ -1,0 +1,65 @@
+//! Runs the simulator of a node with deadlines for the background work.
+
+use unibody_dataplane::mirror::OpKind::{Discard, Write};
+use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::common::profile::WITH_DEADLINES;
+use unibody_tests::sim::meter::{Kind, Load, Meter};
+use unibody_tests::sim::node;
+
+const DEADLINES: Simulator = Simulator {
+    test: "node_deadlines",
+    run: |seed, traces| {
+        let run = [node::run_seed, node::run_with_discards, node::run_coded][(seed % 3) as usize];
+        run(WITH_DEADLINES + seed, traces)
+    },
+};
+
+#[test]
+fn seeds() {
+    DEADLINES.all(
+        amount(0..36, 0..200),
+        20,
+        &["all snapshots swept", "extents shed"],
+    );
+}
+
+#[test]
+fn replay() {
+    DEADLINES.replay();
+}
+
+#[test]
+fn a_new_owner_frees_what_was_discarded_before() {
+    let mut meter = Meter::new(16 * 256, 64 << 10, 16 * 256, usize::MAX);
+    meter.stream(&[Discard], 0..256);
+    meter.snapshot();
+    meter.stream(&[Write], 100..102);
+    meter.discard_and_change_owner(101);
+    assert_eq!(meter.used_extents(), 16);
+}
+
+/// The limits are those of `dataplane/src/pace/tests/days.rs`, for one copy.
+#[test]
+fn merges_cost_no_more_than_the_model_of_days_assumes() {
+    let extents = 16 * 256;
+    let mut meter = Meter::new(extents, 64 << 10, extents, usize::MAX);
+    meter.stream(&[Write], 0..256);
+    for (run, limits) in [
+        (1, [1.1, 2.3, 0.05]),
+        (16, [0.0, 1.6, 1.0]),
+        (256, [0.0, 1.2, 0.15]),
+    ] {
+        meter.snapshot();
+        let bytes = run * 4096;
+        match run {
+            256 => meter.stream(&[Write], 0..32),
+            _ => meter.measure(Kind::EVEN, Load { bytes, ..Load::DEEP }, 1_300 / run),
+        };
+        let cost = meter.delete_snapshot(meter.used_extents() - extents);
+        let found = [cost.reads, cost.writes, cost.flushes];
+        assert!(
+            found.iter().zip(limits).all(|(&found, limit)| found <= limit),
+            "{run}: {cost:?}"
+        );
+    }
+}
