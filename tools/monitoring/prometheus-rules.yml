@@ -100,6 +100,14 @@ groups:
           summary: "Volume {{ $labels.volume }} has stripes that contradict their parity"
           description: They may not survive the loss of a disk. `unibody status` says what to do.
 
+      - alert: UnibodyBacklogBehind
+        expr: count by (job, work) (unibody_volume_backlog_behind == 1)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.work }} of {{ $value }} volumes of {{ $labels.job }} has missed its deadline"
+          description: "`unibody status` says what to do."
+
       - alert: UnibodyBackupFailed
         expr: max without (instance) (unibody_backup_failed) == 1
         for: 5m

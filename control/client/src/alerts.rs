@@ -28,7 +28,7 @@ pub struct Condition {
     /// It stays the same while the condition lasts.
     pub key: String,
     /// `no-majority`, `node-lost`, `node-maintenance`, `node-notice`, `disk-failed`, `disk-health`, `disk-full`, `disk-stuck`,
-    /// `data-unavailable`, `data-degraded`, `vm`, `network`, `headroom`, `backup`, `certificate`, `alerts` or `advice`. Later versions
+    /// `data-unavailable`, `data-degraded`, `vm`, `network`, `headroom`, `backlog`, `backup`, `certificate`, `alerts` or `advice`. Later versions
     /// may add kinds.
     pub kind: String,
     /// How bad it is.

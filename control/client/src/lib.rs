@@ -3,7 +3,7 @@
 //! * [`Target`]: the client for both kinds of node; [`Client`]: what only a cluster can do
 //! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
-//! * `status` (with `counters`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
+//! * `status` (with `counters` and `backlog`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `room`: how much data the disks can still take
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
@@ -14,6 +14,7 @@
 pub mod access;
 pub mod alerts;
 pub mod api;
+pub mod backlog;
 pub mod backups;
 pub mod child;
 mod cluster;

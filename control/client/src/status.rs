@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::backlog::BacklogStatus;
 use crate::counters::Counters;
 
 /// The status of a disk.
@@ -179,6 +180,9 @@ pub struct VolumeStatus {
     /// column to spare. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chunks_with_one_copy: Option<u64>,
+    /// Its background work. Absent if there is none, apart from a scrub that is on time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backlog: Vec<BacklogStatus>,
     /// The hashing of all replicas, during a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashes: Option<Box<HashStatus>>,
@@ -189,6 +193,11 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
+    /// Its backlogs, each with its name.
+    pub fn backlogs(&self) -> impl Iterator<Item = (&str, &BacklogStatus)> {
+        self.backlog.iter().map(|one| (self.name.as_str(), one))
+    }
+
     /// Whether it is an image.
     pub fn is_image(&self) -> bool {
         self.past.as_ref().is_some_and(|past| past.image)

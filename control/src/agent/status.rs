@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use unibody_client::backlog::BacklogStatus;
 use unibody_client::counters::Counters;
 use unibody_client::status::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
 use unibody_dataplane::disk::DiskKind;
@@ -129,6 +130,9 @@ pub(crate) fn volume_status(
     status.regions_to_heal = remaining_regions(mirror);
     status.state = state(mirror, record.is_full()).into();
     status.counters = counters(mirror);
+    if mirror.phase == Phase::Serving {
+        status.backlog = BacklogStatus::list(mirror.chores);
+    }
     if record.layout.code.is_some() || !record.columns.is_empty() {
         let coding = &mirror.coding;
         status.coded = Some(Box::new(crate::volumes::layout::coded_status(

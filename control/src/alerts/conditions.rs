@@ -3,7 +3,9 @@
 use unibody_client::alerts::Condition;
 use unibody_client::alerts::Severity::{self, Critical, Notice, Warning};
 use unibody_client::api::{ClusterStatus, DiskSummary, VolumeSummary};
-use unibody_client::status::DiskHealth;
+use unibody_client::backlog::BacklogStatus;
+use unibody_client::status::{DiskHealth, VolumeStatus};
+use unibody_client::text::size;
 use unibody_state::{BackupSchedule, FULL_PERCENT, State};
 
 use crate::access::certificates;
@@ -87,6 +89,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
     all.extend(of_nodes(status).into_iter().map(by_node));
     all.extend(of_losses(status));
     all.extend(of_vms(status));
+    all.extend(of_backlogs(status.volumes.iter().map(|one| &one.volume)));
     all.extend(of_backups(state, now).into_iter().chain(of_settings(state, now)));
     all.extend((!advice.is_empty()).then(|| {
         condition(
@@ -370,6 +373,35 @@ fn of_vms(status: &ClusterStatus) -> Vec<Condition> {
             first.text
         ),
     )]
+}
+
+/// One condition for each kind of background work that has missed its deadline. That is news even beside a failure.
+fn of_backlogs<'a>(volumes: impl Iterator<Item = &'a VolumeStatus>) -> Vec<Condition> {
+    let behind = volumes
+        .flat_map(VolumeStatus::backlogs)
+        .filter(|(_, one)| one.behind);
+    let of_work = |(sum, names): (BacklogStatus, Vec<&str>)| {
+        condition(
+            "backlog",
+            Warning,
+            &sum.work,
+            format!("The {} is behind by {}", sum.work, size(sum.bytes)),
+            format!(
+                "{}. Volumes: {}",
+                sum.advice(),
+                some_of(names).unwrap_or_default()
+            ),
+        )
+    };
+    BacklogStatus::sums(behind).into_iter().map(of_work).collect()
+}
+
+/// The same as warnings of a status.
+pub(crate) fn backlog_warnings<'a>(volumes: impl Iterator<Item = &'a VolumeStatus>) -> Vec<String> {
+    of_backlogs(volumes)
+        .iter()
+        .map(|one| format!("{}. {}", one.title, one.text))
+        .collect()
 }
 
 fn of_backups(state: &State, now: u64) -> Option<Condition> {

@@ -2,6 +2,8 @@
 
 use unibody_client::alerts::Condition;
 use unibody_client::api::{ClusterStatus, DiskSummary, NodeSummary, VmSummary, VolumeSummary};
+use unibody_client::backlog::BacklogStatus;
+use unibody_dataplane::mirror::ChoreStatus;
 use unibody_state::{AlertCommand, Command, FORMAT, State, Told};
 
 use super::conditions;
@@ -177,4 +179,26 @@ fn each_trouble_of_a_disk_is_told_and_endless_news_are_limited() {
         scene.pass(5, &status).len()
     };
     assert_eq!((0..250).map(another).sum::<usize>(), 46);
+}
+
+#[test]
+fn a_backlog_makes_one_message_once_it_is_behind() {
+    let (mut scene, mut status) = (Scene::new(), healthy());
+    let on_time = ChoreStatus {
+        regions: 1024,
+        ..ChoreStatus::default()
+    };
+    let behind = ChoreStatus {
+        is_behind: true,
+        ..on_time
+    };
+    status.volumes[0].volume.backlog = BacklogStatus::list([on_time; 4]);
+    assert!(scene.pass(60, &status).is_empty());
+    for (one, name) in status.volumes[1..].iter_mut().zip(["a", "b"]) {
+        one.volume.name = name.into();
+        one.volume.backlog = BacklogStatus::list([on_time, behind, on_time, on_time]);
+    }
+    assert_eq!(scene.pass(60, &status), ["2 The merge is behind by 2 GiB"]);
+    let warnings = conditions::backlog_warnings(status.volumes.iter().map(|one| &one.volume));
+    assert!(warnings[0].ends_with("add disks. Volumes: a, b"), "{warnings:?}");
 }

@@ -91,5 +91,8 @@ impl Alone {
             crate::clock::now(),
         ));
         status
+            .notices
+            .extend(crate::alerts::conditions::backlog_warnings(status.volumes.iter()));
+        status
     }
 }

@@ -140,6 +140,12 @@ pub(super) fn text(
                 subject.add(name, 0);
             }
         }
+        for backlog in &volume.backlog {
+            let mut subject = samples.begin("volume", &[("volume", &volume.name), ("work", &backlog.work)]);
+            subject.add("backlog_bytes", backlog.bytes);
+            subject.add("backlog_left_seconds", backlog.seconds_left);
+            subject.add("backlog_behind", backlog.behind.into());
+        }
     }
     for (name, vm) in vms {
         let mut subject = samples.begin("vm", &[("vm", name)]);

@@ -7,6 +7,7 @@ use unibody_client::api::{
     Balance, ClassSpace, ClusterStatus, DiskSummary, NetworkSummary, NicSummary, NodeSummary, VmSummary,
     VolumeSummary,
 };
+use unibody_client::backlog::BacklogStatus;
 use unibody_client::layout::{CodedStatus, LayoutStatus};
 use unibody_client::moves::MoveStatus;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
@@ -93,6 +94,7 @@ fn node_status(text: &mut Text, status: &NodeStatus) {
     disks_of_node(text, &status.disks);
     text.notes(status.notices.iter().cloned());
     unprotected(text, &status.unprotected);
+    backlogs(text, status.volumes.iter());
     if let Some(line) = healing(status.volumes.iter()) {
         text.line(format_args!("\n{line}"));
     }
@@ -118,6 +120,7 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         text.line("");
         vms_table(text, &status.vms);
     }
+    backlogs(text, status.volumes.iter().map(|volume| &volume.volume));
     if let Some(line) = healing(status.volumes.iter().map(|volume| &volume.volume)) {
         text.line(format_args!("\n{line}"));
     }
@@ -184,6 +187,25 @@ fn space(status: &ClusterStatus) -> String {
         size(space.disks),
         size(space.promised)
     )
+}
+
+/// Adds a table of the background work, if there is any.
+fn backlogs<'a>(text: &mut Text, volumes: impl Iterator<Item = &'a VolumeStatus>) {
+    let sums = BacklogStatus::sums(volumes.flat_map(VolumeStatus::backlogs));
+    let row = |(sum, names): (BacklogStatus, Vec<&str>)| {
+        let deadline = match sum.behind {
+            true => "missed".into(),
+            false => format!("in {} h", sum.seconds_left.div_ceil(3600)),
+        };
+        [sum.work, names.len().to_string(), size(sum.bytes), deadline]
+    };
+    if !sums.is_empty() {
+        text.line("");
+        text.table(
+            &["WORK", "VOLUMES", "BACKLOG", "DEADLINE"],
+            sums.into_iter().map(row),
+        );
+    }
 }
 
 /// How much data is being healed, and when that will be done.
@@ -623,6 +645,24 @@ mod tests {
         };
         assert_eq!(volume_row(&stale(0))[6], "5 stale replicas");
         assert_eq!(volume_row(&stale(1))[6], "1 MiB to go, 5 stale replicas");
+    }
+
+    #[test]
+    fn backlogs_are_summed_and_have_the_nearest_deadline() {
+        let volumes =
+            [("merge", 9_000), ("scrub", 0), ("merge", 7_000)].map(|(work, seconds_left)| VolumeStatus {
+                backlog: vec![BacklogStatus {
+                    work: work.into(),
+                    bytes: 1 << 30,
+                    seconds_left,
+                    behind: seconds_left == 0,
+                }],
+                ..VolumeStatus::default()
+            });
+        let mut text = Text::default();
+        backlogs(&mut text, volumes.iter());
+        let rows = "merge  2        2 GiB    in 2 h\nscrub  1        1 GiB    missed\n";
+        assert!(text.0.ends_with(rows), "{}", text.0);
     }
 
     #[test]

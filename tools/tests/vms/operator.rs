@@ -68,7 +68,9 @@ fn it_is_told_how_long_healing_takes() {
     cluster.run(1, &["disk", "fault", &source, "delay=1000"]);
     cluster.run(1, &["disk", "return", &copy]);
     cluster.wait(1, "it is told", |status| {
-        volume(status, "data")["heal_seconds"].is_u64()
+        let data = volume(status, "data");
+        let backlog = &data["backlog"][0];
+        data["heal_seconds"].is_u64() && backlog["work"] == "rebuild" && backlog["behind"] == false
     });
     cluster.run(1, &["disk", "fault", &source, "none"]);
     cluster.wait_whole(1);

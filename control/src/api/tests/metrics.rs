@@ -118,6 +118,12 @@ fn every_released_name_is_served_beside_the_standard_one() {
     let mut status = runtime.block_on(node.handle.status()).unwrap();
     status.volumes[0].heal_seconds = Some(5);
     status.volumes[0].regions_to_heal = 3;
+    status.volumes[0].backlog = vec![unibody_client::backlog::BacklogStatus {
+        work: "merge".into(),
+        bytes: 7,
+        seconds_left: 0,
+        behind: true,
+    }];
     let disk = &mut status.disks[0];
     disk.name = "a \"quoted\" \\ name\n".into();
     let mut counters: std::collections::BTreeMap<_, _> = disk.counters.iter().collect();
@@ -172,6 +178,10 @@ fn every_released_name_is_served_beside_the_standard_one() {
     );
     let to_heal = served["unibody_volume_to_heal_bytes"].values[&volume[..]];
     assert_eq!(to_heal, f64::from(3 << 20));
+    let merge = [volume[0].clone(), ("work".to_owned(), "merge".to_owned())];
+    let backlog = ["bytes", "left_seconds", "behind"]
+        .map(|name| served[&format!("unibody_volume_backlog_{name}")].values[&merge[..]]);
+    assert_eq!(backlog, [7.0, 0.0, 1.0]);
 }
 
 #[test]

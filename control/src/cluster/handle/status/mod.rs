@@ -39,7 +39,7 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
     let disks = disks(state, &reported);
     let mut unprotected = crate::unprotected::cluster(state, &reported);
     unprotected.extend(crate::unprotected::disks(disks.iter().map(|one| &one.disk)));
-    ClusterStatus {
+    let mut status = ClusterStatus {
         warnings: warnings::all(state, &raft, &disks),
         unprotected,
         node: name_of(state, handle.me),
@@ -62,7 +62,10 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
                 reported.contains_key(&node)
             })
         }),
-    }
+    };
+    let volumes = status.volumes.iter().map(|one| &one.volume);
+    status.warnings.extend(conditions::backlog_warnings(volumes));
+    status
 }
 
 /// The status, and what is wrong according to it.
