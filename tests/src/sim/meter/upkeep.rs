@@ -30,20 +30,6 @@ impl Meter {
         self.cost(count, latencies)
     }
 
-    /// The cost of deleting the oldest snapshot, divided by `count`.
-    pub fn delete_snapshot(&mut self, count: u64) -> Cost {
-        self.rest();
-        (self.device.counts, self.messages) = Default::default();
-        self.config.config += 1;
-        let history = Arc::make_mut(&mut self.config.history);
-        history.retained.remove(0);
-        history.unswept = Some(self.config.config);
-        self.mirror.reconfigured(self.config.clone(), &mut self.of_mirror);
-        self.settle();
-        assert_eq!(self.config.history.unswept, None, "the sweep should have ended");
-        self.cost(count, (0, 0))
-    }
-
     /// Discards a MiB, and replaces the owner before it can free that. The new one has half a minute.
     pub fn discard_and_change_owner(&mut self, mib: u64) {
         self.rest();
@@ -59,6 +45,20 @@ impl Meter {
         self.mirror.tick(self.now / 1000, &mut self.of_mirror);
         self.attach();
         self.settle();
+    }
+
+    /// The cost of deleting the oldest snapshot, divided by `count`.
+    pub fn delete_snapshot(&mut self, count: u64) -> Cost {
+        self.rest();
+        (self.device.counts, self.messages) = Default::default();
+        self.config.config += 1;
+        let history = Arc::make_mut(&mut self.config.history);
+        history.retained.remove(0);
+        history.unswept = Some(self.config.config);
+        self.mirror.reconfigured(self.config.clone(), &mut self.of_mirror);
+        self.settle();
+        assert_eq!(self.config.history.unswept, None, "the sweep should have ended");
+        self.cost(count, (0, 0))
     }
 
     /// The space that is in use on the disk.
