@@ -82,7 +82,7 @@ impl SweepQueue {
     #[inline]
     pub(super) fn backlog(&self, history: &History) -> Option<Backlog> {
         self.is_waiting()
-            .then(|| match self.is_overtaken && !history.branches.is_empty() {
+            .then_some(match self.is_overtaken && !history.branches.is_empty() {
                 true => Backlog::UrgentSweep,
                 false => Backlog::Sweep,
             })

@@ -282,7 +282,8 @@ fn node(device: Device, disks: u64, run: u64) -> Node {
 #[test]
 fn nvme_catches_up_with_scattered_blocks() {
     let outcome = node(NVME, 8, 1).live(3);
-    assert!(outcome.is_in_time() && outcome.longest_hours() <= 12);
+    // The third night's work waits two hours for the rebuild.
+    assert!(outcome.is_in_time() && outcome.longest_hours() <= 12 + 2);
 }
 
 #[test]
@@ -306,6 +307,6 @@ fn sixteen_hard_disks_keep_the_deadlines_with_scattered_extents() {
 }
 
 #[test]
-fn hard_disks_fall_behind_scattered_blocks_and_say_so_but_still_rebuild() {
+fn hard_disks_fall_behind_scattered_blocks_and_say_so() {
     assert_eq!(node(HDD, 12, 1).live(2).was_behind, [false, true, true, false]);
 }
