@@ -2,10 +2,11 @@
 //! terabytes fits into memory as long as guests write zeros.
 
 use std::collections::HashMap;
+use std::mem::{Discriminant, discriminant};
 
 use unibody_dataplane::checksum::Crc;
 use unibody_dataplane::disk::{BlockIo, Completion, Io, IoError, Token};
-use unibody_dataplane::ids::BLOCK;
+use unibody_dataplane::ids::{BLOCK, EXTENT};
 
 use crate::sim::common::disk::{gather, scatter};
 
@@ -82,6 +83,8 @@ pub(super) struct Counts {
     pub(super) blocks: u64,
     pub(super) zeroed: u64,
     pub(super) flushes: u64,
+    /// I/Os that have joined the one before.
+    pub(super) joined: u64,
 }
 
 /// The device.
@@ -94,6 +97,8 @@ pub struct Device {
     lanes: Vec<u64>,
     /// The ends of the runs of blocks that were written since the last flush.
     cached: Vec<u64>,
+    /// The time, kind and offset of an I/O that would join the last large one, and the length of their run.
+    open_run: Option<((u64, Discriminant<Io>, u64), u32)>,
     /// The checksums of zeros.
     zero_crcs: [u32; 2],
     pub(super) counts: Counts,
@@ -108,6 +113,7 @@ impl Device {
             kind: Kind::EVEN,
             lanes: Vec::new(),
             cached: Vec::new(),
+            open_run: None,
             zero_crcs,
             counts: Counts::default(),
         }
@@ -122,9 +128,27 @@ impl Device {
         self.blocks.iter().map(|(offset, bytes)| (*offset, &bytes[..]))
     }
 
+    /// Counts adjacent extents of one batch as the back end on io_uring joins them.
+    fn join(&mut self, now: u64, io: &Io) {
+        if let Io::Read { offset, len, .. } | Io::Write { offset, len, .. } | Io::WriteZeroes { offset, len } =
+            *io
+            && len as usize == EXTENT
+        {
+            let run = self
+                .open_run
+                .filter(|&(next, count)| next == (now, discriminant(io), offset) && count < 16);
+            self.counts.joined += u64::from(run.is_some());
+            self.open_run = Some((
+                (now, discriminant(io), offset + u64::from(len)),
+                run.map_or(1, |(_, count)| count + 1),
+            ));
+        }
+    }
+
     /// Carries out an I/O at once. Returns when it ends, and its completion.
     pub(super) fn run(&mut self, now: u64, token: Token, io: Io) -> (u64, Completion) {
         let (mut completion, kind) = (Completion::new(token, Ok(())), self.kind);
+        self.join(now, &io);
         let further = |len: u32| (u64::from(len) / BLOCK as u64 - 1) * kind.block;
         let time = match io {
             Io::Read {

@@ -1,8 +1,9 @@
-//! Counts what requests cost on a full disk: the real mirror and store on one device without faults, in virtual time.
+//! Counts what requests cost on a full disk: the real mirror and store on devices without faults, in virtual time.
 //!
 //! The volume has one block in each of evenly spaced extents, so that it fills the records of its disk. With one extent for
 //! each region, a small disk meets clean regions as often as one that is 16 times as large.
 
+mod coding;
 mod device;
 mod upkeep;
 
@@ -19,7 +20,7 @@ use unibody_dataplane::ids::{
     BLOCK, BootId, CHUNK, DiskUuid, EXTENT, Generation, LayerId, PowerId, VolumeId,
 };
 use unibody_dataplane::memory::Arena;
-use unibody_dataplane::mirror::{self, Limits, Mirror, OpId, OpKind, RequestId};
+use unibody_dataplane::mirror::{self, Allowance, Limits, Mirror, OpId, OpKind, RequestId};
 use unibody_dataplane::placement::Placement;
 use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::{self, FormatOptions, OpenOptions, Store, Tag};
@@ -94,6 +95,8 @@ pub struct Cost {
     pub zeroed: f64,
     /// Device flushes.
     pub flushes: f64,
+    /// All device operations, with adjacent extents joined.
+    pub operations: f64,
     /// The latency in microseconds.
     pub mean: f64,
     /// The longest latency.
@@ -102,7 +105,7 @@ pub struct Cost {
 
 enum Event {
     Tick,
-    Completed(Completion),
+    Completed(usize, Completion),
     Begin(u32),
 }
 
@@ -120,11 +123,35 @@ fn new_chunks(bytes: u64) -> Placement<Slot> {
     (0..bytes.div_ceil(CHUNK)).map(|_| vec![slot]).collect()
 }
 
-/// A volume of one copy on a full disk.
+/// Formats and opens a disk.
+fn new_disk(uuid: DiskUuid, bytes: u64, cache_bytes: usize) -> (Device, Store) {
+    let mut device = Device::new(bytes);
+    let format = FormatOptions {
+        uuid,
+        journal_bytes: None,
+        force: false,
+        already_zero: true,
+    };
+    Store::format(&mut device, &format).expect("a blank disk should be formatted");
+    let options = OpenOptions {
+        boot: BootId(1),
+        power: PowerId(1),
+        cache_bytes,
+        upgrade: true,
+        ..OpenOptions::default()
+    };
+    let (store, _) = Store::open(&mut device, &options).expect("a new disk should open");
+    (device, store)
+}
+
+/// A volume and its disks.
 pub struct Meter {
-    /// The device.
+    /// The device of the first disk.
     pub device: Device,
     store: Store,
+    others: Vec<(Device, Store)>,
+    /// What background work gets at each tick, if it is paced.
+    allowance: Option<Allowance>,
     mirror: Mirror,
     config: VolumeConfig,
     /// The number of blocks in use, and the bytes from one to the next.
@@ -138,30 +165,29 @@ pub struct Meter {
     arrivals: u64,
     messages: u64,
     of_mirror: Vec<mirror::Effect>,
-    of_store: Vec<store::Effect>,
+    of_store: Vec<(usize, store::Effect)>,
     answered: Vec<u32>,
 }
 
 impl Meter {
     /// Fills `places` extents that lie `spacing` bytes apart, on a disk with room for `spare` more.
     pub fn new(places: u64, spacing: u64, spare: u64, cache_bytes: usize) -> Self {
-        let mut device = Device::new((places + places / 128 + spare) * EXTENT as u64 + (128 << 20));
-        let format = FormatOptions {
-            uuid: DISK,
-            journal_bytes: None,
-            force: false,
-            already_zero: true,
-        };
-        Store::format(&mut device, &format).expect("a blank disk should be formatted");
-        let (boot, power) = (BootId(1), PowerId(1));
-        let options = OpenOptions {
-            boot,
-            power,
-            cache_bytes,
-            upgrade: true,
-            ..OpenOptions::default()
-        };
-        let (store, _) = Store::open(&mut device, &options).expect("a new disk should open");
+        let bytes = (places + places / 128 + spare) * EXTENT as u64 + (128 << 20);
+        let mut meter = Meter::empty(places, spacing, new_disk(DISK, bytes, cache_bytes));
+        meter.attach();
+        let mut all = 0..places;
+        meter.drive(
+            Load {
+                depth: 256,
+                ..Load::WRITE
+            },
+            |_| all.next(),
+        );
+        meter
+    }
+
+    /// A volume of one copy that is not attached.
+    fn empty(places: u64, spacing: u64, (device, store): (Device, Store)) -> Self {
         let config = VolumeConfig {
             id: VolumeId(1),
             head: LayerId(1),
@@ -178,6 +204,8 @@ impl Meter {
         let mut meter = Meter {
             device,
             store,
+            others: Vec::new(),
+            allowance: None,
             mirror: Mirror::new(config.clone(), Limits::default()),
             config,
             places,
@@ -193,16 +221,30 @@ impl Meter {
             answered: Vec::new(),
         };
         meter.at(0, Event::Tick);
-        meter.attach();
-        let mut all = 0..places;
-        meter.drive(
-            Load {
-                depth: 256,
-                ..Load::WRITE
-            },
-            |_| all.next(),
-        );
         meter
+    }
+
+    fn disk(&mut self, n: usize) -> (&mut Device, &mut Store) {
+        match n.checked_sub(1).map(|n| &mut self.others[n]) {
+            None => (&mut self.device, &mut self.store),
+            Some((device, store)) => (device, store),
+        }
+    }
+
+    fn disks(&self) -> impl Iterator<Item = (&Device, &Store)> {
+        let others = self.others.iter().map(|(device, store)| (device, store));
+        others.chain([(&self.device, &self.store)])
+    }
+
+    fn on_store(&mut self, n: usize, call: impl FnOnce(&mut Store, &mut Vec<store::Effect>)) {
+        let mut out = Vec::new();
+        call(self.disk(n).1, &mut out);
+        self.of_store.extend(out.into_iter().map(|effect| (n, effect)));
+    }
+
+    fn reset_counts(&mut self) {
+        self.messages = 0;
+        (0..=self.others.len()).for_each(|n| self.disk(n).0.counts = Default::default());
     }
 
     /// Measures `count` requests at random places, after a rest in which all chunks become clean.
@@ -210,21 +252,24 @@ impl Meter {
         self.rest();
         self.device.set_kind(kind);
         self.store.set_write_through(!kind.has_cache());
-        (self.device.counts, self.messages) = Default::default();
+        self.reset_counts();
         let (places, mut left) = (self.places, 0..count);
         let latencies = self.drive(load, |random| left.next().map(|_| random.below(places)));
         self.cost(count, latencies)
     }
 
     fn cost(&self, count: u64, (total, longest): (u64, u64)) -> Cost {
-        let (counts, each) = (self.device.counts, |total: u64| total as f64 / count as f64);
+        let each = |total: u64| total as f64 / count as f64;
+        let sum =
+            |of: fn(device::Counts) -> u64| each(self.disks().map(|(device, _)| of(device.counts)).sum());
         Cost {
             messages: each(self.messages),
-            reads: each(counts.reads),
-            writes: each(counts.writes),
-            blocks: each(counts.blocks),
-            zeroed: each(counts.zeroed),
-            flushes: each(counts.flushes),
+            reads: sum(|counts| counts.reads),
+            writes: sum(|counts| counts.writes),
+            blocks: sum(|counts| counts.blocks),
+            zeroed: sum(|counts| counts.zeroed),
+            flushes: sum(|counts| counts.flushes),
+            operations: sum(|counts| counts.reads + counts.writes + counts.flushes - counts.joined),
             mean: each(total),
             longest,
         }
@@ -272,7 +317,10 @@ impl Meter {
 
     fn attach(&mut self) {
         self.mirror.use_crc(Crc::U);
-        self.mirror.disk_up(DISK, true, &mut self.of_mirror);
+        for n in 0..=self.others.len() {
+            self.mirror
+                .disk_up(DiskUuid(DISK.0 + n as u128), n == 0, &mut self.of_mirror);
+        }
         self.mirror.attach(&mut self.of_mirror);
     }
 
@@ -305,10 +353,17 @@ impl Meter {
             match event {
                 Event::Tick => {
                     self.mirror.tick(now / 1000, &mut self.of_mirror);
-                    self.store.tick(now / 1000, &mut self.of_store);
+                    if let Some(allowance) = self.allowance {
+                        self.mirror.take_spent();
+                        self.mirror.allow(allowance, &mut self.of_mirror);
+                    }
+                    (0..=self.others.len())
+                        .for_each(|n| self.on_store(n, |store, out| store.tick(now / 1000, out)));
                     self.at(now + TICK_US, Event::Tick);
                 }
-                Event::Completed(completion) => self.store.completed(&completion, &mut self.of_store),
+                Event::Completed(n, completion) => {
+                    self.on_store(n, |store, out| store.completed(&completion, out))
+                }
                 Event::Begin(op) => match next(&mut self.random) {
                     Some(place) => {
                         ops[op as usize] = (place, 0, now);
@@ -359,7 +414,7 @@ impl Meter {
                 if goes_on || !self.answered.is_empty() {
                     return;
                 }
-                self.store.flush_batch(&mut self.of_store);
+                (0..=self.others.len()).for_each(|n| self.on_store(n, Store::flush_batch));
                 if self.of_store.is_empty() {
                     return;
                 }
@@ -367,11 +422,16 @@ impl Meter {
             for effect in std::mem::take(&mut self.of_mirror) {
                 match effect {
                     mirror::Effect::Send {
-                        id, header, request, ..
+                        disk,
+                        id,
+                        header,
+                        request,
                     } => {
                         self.messages += 1;
-                        self.store
-                            .submit(Tag(id.0.into()), header, request, &mut self.of_store);
+                        let n = (self.mirror.disk(disk).0 - DISK.0) as usize;
+                        self.on_store(n, |store, out| {
+                            store.submit(Tag(id.0.into()), header, request, out)
+                        });
                     }
                     mirror::Effect::Done { op, result, .. } => {
                         result.expect("no request should fail");
@@ -381,11 +441,12 @@ impl Meter {
                     _ => {}
                 }
             }
-            for effect in std::mem::take(&mut self.of_store) {
+            let now = self.now;
+            for (n, effect) in std::mem::take(&mut self.of_store) {
                 match effect {
                     store::Effect::Io { token, io } => {
-                        let (end, completion) = self.device.run(self.now, token, io);
-                        self.at(end, Event::Completed(completion));
+                        let (end, completion) = self.disk(n).0.run(now, token, io);
+                        self.at(end, Event::Completed(n, completion));
                     }
                     store::Effect::Reply { tag, reply } => {
                         self.mirror
@@ -400,11 +461,22 @@ impl Meter {
     fn commit(&mut self, change: Change) {
         match change {
             Change::MarkInSync {
-                chunks, boot, power, ..
-            } => {
-                self.config
-                    .chunks
-                    .change(chunks, |_, slots| (slots[0].boot, slots[0].power) = (boot, power));
+                disk,
+                chunks,
+                boot,
+                power,
+            } => self.config.chunks.change(chunks, |_, slots| {
+                for slot in slots.iter_mut().filter(|slot| slot.disk == disk) {
+                    (slot.boot, slot.power) = (boot, power);
+                }
+            }),
+            Change::Columns(states) => {
+                for (column, state) in states {
+                    self.config
+                        .code
+                        .columns
+                        .change([column], |_, homes| homes[0].state = state);
+                }
             }
             Change::Swept { .. } => Arc::make_mut(&mut self.config.history).unswept = None,
             other => unreachable!("without faults, an owner does not propose {other:?}"),

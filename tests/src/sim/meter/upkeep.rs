@@ -16,7 +16,7 @@ impl Meter {
     /// The cost of each of these MiB, taken in order at depth 1.
     pub fn stream(&mut self, steps: &'static [OpKind], mut mib: Range<u64>) -> Cost {
         self.rest();
-        (self.device.counts, self.messages) = Default::default();
+        self.reset_counts();
         let (count, spacing) = (mib.end - mib.start, self.spacing);
         let latencies = self.drive(
             Load {
@@ -50,7 +50,7 @@ impl Meter {
     /// The cost of deleting the oldest snapshot, divided by `count`.
     pub fn delete_snapshot(&mut self, count: u64) -> Cost {
         self.rest();
-        (self.device.counts, self.messages) = Default::default();
+        self.reset_counts();
         self.config.config += 1;
         let history = Arc::make_mut(&mut self.config.history);
         history.retained.remove(0);
@@ -61,13 +61,15 @@ impl Meter {
         self.cost(count, (0, 0))
     }
 
-    /// The space that is in use on the disk.
+    /// The space that is in use on the disks.
     pub fn used_extents(&self) -> u64 {
-        let stats = self.store.stats();
-        (stats.capacity_bytes - stats.free_bytes) / EXTENT as u64
+        let stats = self.disks().map(|(_, store)| store.stats());
+        stats
+            .map(|stats| (stats.capacity_bytes - stats.free_bytes) / EXTENT as u64)
+            .sum()
     }
 
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         let mut once = Some(0);
         self.drive(
             Load {
