@@ -294,3 +294,38 @@ fn rot_in_records_that_were_never_used_does_no_harm() {
     assert!(!report.suspect, "{report:?}");
     assert_eq!(version_of(&rig.read(3, nth(1)).2[..BLOCK], 0, 1, 0), Ok(1));
 }
+
+#[test]
+fn the_data_of_a_missing_record_is_erased_only_when_its_replica_is_whole_again() {
+    let mut rig = Rig::open(formatted(8 * MIB, 64 << 10), 1).0;
+    let chunk = chunk(0, 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk));
+    let write = rig.stamped(0, nth(1), 1);
+    assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+    let (layout, slot) = (rig.store.layout, rig.store.tables.chunks[0].slot(1));
+    rig.close();
+    let page = layout.page_at(slot / codec::RECORDS_PER_PAGE as u32);
+    rig.disk.write(page, &[0; BLOCK]).unwrap();
+    let (mut rig, report) = Rig::open(rig.disk, 2);
+    assert!(report.suspect);
+    rig.store.erase_in_background();
+    let has_data = |rig: &mut Rig| {
+        rig.tick(rig.store.background.now_ms() + 1_000);
+        rig.drain();
+        rig.disk.live[layout.block_at(slot, 0) as usize..][..BLOCK] != [0; BLOCK]
+    };
+    assert!(has_data(&mut rig));
+    let give_up = |undo| Request::GiveUp {
+        chunk,
+        region: 0,
+        undo,
+    };
+    rig.ask(header(1, 0), give_up(false));
+    for region in 0..64 {
+        rig.ask(header(1, 0), Request::Settle { chunk, region });
+    }
+    assert!(has_data(&mut rig));
+    rig.ask(header(1, 0), give_up(true));
+    assert!(!has_data(&mut rig));
+}

@@ -5,10 +5,15 @@
 //!
 //! A window that writes need now is zeroed at once. All others are zeroed in small steps, one at a time: without a pause
 //! while few zeroed slots are free, quickly while the disk has no requests, and otherwise slowly.
+//!
+//! A slot whose record is missing looks free, and may have the last copy of its data. So no step begins while a replica that was
+//! suspect or given up at the opening still is.
 
 use crate::disk::Io;
 use crate::ids::EXTENT;
+use crate::store::codec::ChunkState;
 use crate::store::slots::{Slots, WINDOW};
+use crate::store::tables::Chunk;
 use crate::store::{Effect, Failure, Kind, Store, token};
 
 /// Slots of a step: 1 MiB.
@@ -56,6 +61,12 @@ struct Pace {
     unflushed: u32,
     /// Zeroed windows that a checkpoint has.
     recorded: u32,
+    /// The chunks that the steps wait for.
+    damaged: Vec<usize>,
+}
+
+fn is_damaged(chunk: &Chunk) -> bool {
+    chunk.entry.state == ChunkState::Live && chunk.entry.suspect | chunk.entry.given_up != 0
 }
 
 impl Eraser {
@@ -93,9 +104,12 @@ impl Store {
     /// Zeroes all free slots that may hold old data in the background. Without this call, each window is zeroed when it is
     /// needed.
     pub fn erase_in_background(&mut self) {
-        let eraser = &mut self.windows.eraser;
+        let (eraser, chunks) = (&mut self.windows.eraser, self.tables.in_use());
         eraser.pace = (!eraser.finish(&self.windows.slots)).then_some(Pace {
             recorded: eraser.zeroed,
+            damaged: (0..chunks.len())
+                .filter(|&place| is_damaged(&chunks[place]))
+                .collect(),
             ..Pace::default()
         });
     }
@@ -170,6 +184,8 @@ impl Store {
         let Some(pace) = eraser.pace.as_mut().filter(|_| self.failed.is_none()) else {
             return;
         };
+        let is_mended = |place: &mut usize| !is_damaged(&self.tables.chunks[*place]);
+        while pace.damaged.pop_if(is_mended).is_some() {}
         let (now_ms, requests) = (self.background.now_ms(), self.counters.requests());
         let idle_ms = if requests == pace.requests {
             now_ms - pace.ticked_ms
@@ -204,6 +220,7 @@ impl Store {
         let Some(pace) = &mut eraser.pace else { return };
         if eraser.left == 0
             || eraser.ios > 0
+            || !pace.damaged.is_empty()
             || self.flusher.is_flushing()
             || self.closing
             || self.failed.is_some()
