@@ -47,7 +47,7 @@ pub(super) struct Carry {
     writing: usize,
     /// Blocks that were taken since the last flush was sent.
     fresh: usize,
-    /// The same for operations without data. Two count as one block.
+    /// The same for operations without data. Four count as one block.
     fresh_empty: usize,
     /// An operation waits for a release.
     is_full: bool,
@@ -109,7 +109,7 @@ impl Carry {
                 && (is_free
                     || oldest < self.awaited
                     || self.is_full
-                    || self.fresh + self.fresh_empty / 2 >= BATCH)
+                    || self.fresh + self.fresh_empty / 4 >= BATCH)
     }
 
     pub(super) fn flush_sent(&mut self) {
@@ -275,6 +275,10 @@ impl Store {
                     self.write_data(i, slot, first, count, data, out);
                 },
             );
+        }
+        // Oldest first, so that the back end can join the zeros of a stream.
+        for n in self.carry.sent..end {
+            let i = self.carry.queue[n].0;
             if !self.ops[i].is_write() {
                 self.wipe(i, out);
             }

@@ -23,7 +23,10 @@ impl Store {
         if kind == Kind::Data as u8 || kind == Kind::Verify as u8 || kind == Kind::Early as u8 {
             self.ops[index].ios -= 1;
             if kind == Kind::Data as u8 && extent == ZEROS {
-                self.tables.chunks[self.ops[index].place as usize].zeroed_in = self.flusher.sent;
+                // A carried change holds its extent until a flush has covered its zeros.
+                if self.ops[index].copy == NIL {
+                    self.tables.chunks[self.ops[index].place as usize].zeroed_in = self.flusher.sent;
+                }
                 self.zeroed(index, count);
             }
             if self.failed.is_some() {

@@ -13,11 +13,11 @@ use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
 
 /// Maximum number of operations in flight.
-pub(super) const OPS_MAX: usize = 1024;
+pub(super) const OPS_MAX: usize = 2048;
 /// How many of these are reserved for the freeing of slots.
 pub(super) const FREES_MAX: usize = 32;
 /// Most frees at a time if they zero nothing. They leave half as many operations to requests.
-pub(super) const QUICK_FREES_MAX: usize = 512;
+pub(super) const QUICK_FREES_MAX: usize = 1024;
 /// No operation.
 pub(super) const NIL: u32 = u32::MAX;
 

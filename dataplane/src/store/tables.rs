@@ -50,7 +50,7 @@ pub(super) struct Chunk {
     pub(super) empties: u32,
     /// The last dirty mark is written once the journal is complete up to this sequence.
     pub(super) mark_need: u64,
-    /// The number of flushes that had been sent when its last zeros were written.
+    /// The number of flushes that had been sent when its last zeros were written, carried ones aside.
     pub(super) zeroed_in: u64,
     /// Regions that may have a record without data above epoch zero.
     pub(super) hollow: u64,
