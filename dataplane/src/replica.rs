@@ -297,7 +297,7 @@ pub enum Request {
         data: Payload,
     },
     /// Atomically replace the records of `epoch` and `older` with `image`, in `epoch` and in the slot of `older`. If the two epochs
-    /// are equal, remove that record. The region must not be in doubt or given up. Idempotent.
+    /// are equal, remove that record. That of `epoch` may be absent. The region must not be in doubt or given up. Idempotent.
     Merge {
         /// The replica.
         chunk: ChunkRef,
@@ -309,7 +309,7 @@ pub enum Request {
         older: Version,
         /// The merged record, with a new version.
         image: ExtentImage,
-        /// The valid blocks of the newer record. Each must [fit the journal](crate::store::entries::looks_like_header).
+        /// The valid blocks of the newer record, or none for a removal. Each must [fit the journal](crate::store::entries::looks_like_header).
         write: BlockMask,
         /// As for an install.
         data: Payload,

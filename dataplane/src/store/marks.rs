@@ -7,6 +7,7 @@ use super::entries::ENTRY_MAX;
 use super::ops::Step;
 use super::tables::ABSENT;
 use super::{Effect, Store};
+use crate::code::is_column;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::replica::Request;
 
@@ -48,8 +49,15 @@ impl Store {
     /// The regions to mark with that of an operation, if it continues a sequential write.
     fn regions_ahead(&self, i: u32, region: usize) -> u64 {
         let op = &self.ops[i];
-        let Some(Request::Write { epoch, .. }) = op.request else {
-            return 0;
+        let epoch = match op.request {
+            Some(Request::Write { epoch, .. }) => epoch,
+            // Nothing is frozen in a column, so only empty rows are marked.
+            Some(Request::Install {
+                chunk,
+                write: BlockMask::MAX,
+                ..
+            }) if is_column(chunk.key.layer) => Version::ZERO,
+            _ => return 0,
         };
         let chunk = &self.tables.chunks[op.place as usize];
         let continues = op.mask == BlockMask::MAX

@@ -2,6 +2,8 @@
 //!
 //! One journal block has the dirty mark, the merged record, the free of the other slot, and the newer blocks. The merge is then a carried
 //! change (`carry.rs`): no slot is touched before that block is durable, and an opening completes what a crash has interrupted.
+//!
+//! Without a newer record, the older one only changes its epoch. A merge of a record with itself removes it.
 
 use super::codec::{ExtentRecord, FORMAT_MERGES, RECORDS_PER_PAGE, Record};
 use super::entries::{Entry, looks_like_header};
@@ -55,21 +57,30 @@ impl Store {
             // A link has sent the request again.
             return self.end(i, Reply::Done, out);
         }
-        if from == ABSENT || to & EMPTY != 0 || self.needs_record(place, extent) {
+        let is_alone = from == ABSENT;
+        let skips_record = is_alone && above != Version::ZERO && above < epoch;
+        let (from, next) = if is_alone { (to, epoch) } else { (from, above) };
+        if skips_record || to & EMPTY != 0 || self.needs_record(place, extent) {
             return self.refuse(i, Status::Invalid, out);
         }
         self.ops[i].epoch = older;
         if !self.has_format(i, FORMAT_MERGES, out) || write != 0 && !self.has_space(i, to, out) {
             return;
         }
-        if older != Version::ZERO && !self.link(i, &chunk, above, out) {
+        if older != Version::ZERO && !self.link(i, &chunk, next, out) {
             return;
         }
         let Some(frames) = self.find_both_pages(i, [from, to], out) else {
             return;
         };
         let (Some(new), Some(old)) = (
-            self.extent_record(frames[0], from, &chunk, extent, epoch),
+            self.extent_record(
+                frames[0],
+                from,
+                &chunk,
+                extent,
+                if is_alone { older } else { epoch },
+            ),
             self.extent_record(frames[1], to, &chunk, extent, older),
         ) else {
             return self.fail(Failure::MetadataRead, out);
@@ -79,7 +90,7 @@ impl Store {
             return;
         };
         let (page, kept) = (self.carry.page(at), image.valid & !write);
-        let mut fits = new.image.valid == write
+        let mut fits = write == (if from == to { 0 } else { new.image.valid })
             && kept & !old.image.valid == 0
             && blocks(kept).all(|b| old.image.sum(b) == image.sum(b));
         for (b, page) in blocks(write).zip(page..) {
@@ -93,20 +104,26 @@ impl Store {
         }
         self.count_writer(i, image.version);
         self.journal_mark(place, 1 << (usize::from(extent) / EXTENTS_PER_REGION));
-        // This takes the older record out of the index, and the next change moves the newer one.
-        let need = self.change_record(i, frames[0], from, Record::Free);
+        // Both take the older record out of the index, and the next change moves the newer one.
+        let mut need = 0;
+        if is_alone {
+            self.tables.chunks[place as usize].set_slot_at(extent, older, ABSENT, 0);
+        } else {
+            need = self.change_record(i, frames[0], from, Record::Free);
+        }
         let mut wipe = Wipe {
             blocks: 0,
-            vacated: Some((from, self.blocks_to_empty(&new.image))),
+            vacated: (!is_alone).then(|| (from, self.blocks_to_empty(&new.image))),
         };
         if epoch != older {
             self.first_writes.forget(to);
-            self.change_record(
+            need = self.change_record(
                 i,
                 frames[1],
                 to,
                 Record::Extent(ExtentRecord {
                     image,
+                    epoch,
                     first: 0,
                     ..new
                 }),

@@ -4,6 +4,7 @@ use super::disk::*;
 use super::fixture::{save, unpack};
 use crate::checksum::Crc;
 use crate::ids::*;
+use crate::memory::Payload;
 use crate::planted::{Bug, holds_without};
 use crate::replica::ExtentImage;
 use crate::stamp::Stamp;
@@ -165,6 +166,66 @@ fn survives_crashes(request: fn(&mut Rig) -> Request, allowed: &[[u64; 4]]) -> b
 fn a_crash_in_a_merge_changes_no_block_and_leaves_none_in_free_space() {
     holds_without(Bug::VacatedKeepsData, || {
         survives_crashes(|rig| merging(rig, 0), &[SHOWN])
+    });
+}
+
+/// Moves the oldest record of the first extent to another epoch.
+fn raising(rig: &mut Rig, epoch: Version) -> Request {
+    let (chunk, older) = (chunk(0, 1), Version::ZERO);
+    let digest = Request::Digest {
+        chunk,
+        region: 0,
+        verify: false,
+        epoch: older,
+    };
+    let Reply::Digest { extents, .. } = rig.ask(header(1, 11), digest) else {
+        unreachable!()
+    };
+    let image = ExtentImage {
+        version: Version(12),
+        ..extents[0].image
+    };
+    Request::Merge {
+        chunk,
+        extent: 0,
+        epoch,
+        older,
+        image,
+        write: 0,
+        data: Payload::NONE,
+    }
+}
+
+#[test]
+fn a_record_changes_its_epoch_in_its_slot_and_passes_no_other() {
+    assert!(survives_crashes(|rig| raising(rig, Version(1)), &[SHOWN]));
+    let mut rig = layered(BYTES, 1);
+    let (slot, free) = (rig.store.tables.chunks[0].slot(0), rig.store.windows.free());
+    for (epoch, reply) in [(11, Reply::Refused(Status::Invalid)), (1, Reply::Done)] {
+        let request = raising(&mut rig, Version(epoch));
+        assert_eq!(rig.ask(header(1, 11), request), reply);
+    }
+    rest(&mut rig);
+    let slots = [0, 1].map(|epoch| rig.store.tables.chunks[0].slot_at(0, Version(epoch)));
+    assert_eq!((slots, rig.store.windows.free()), ([tables::ABSENT, slot], free));
+}
+
+#[test]
+fn a_carried_removal_leaves_no_record_over_zeros() {
+    let removal = |_: &mut Rig| Request::Merge {
+        chunk: chunk(0, 1),
+        extent: 0,
+        epoch: EPOCH,
+        older: EPOCH,
+        image: ExtentImage {
+            version: Version(12),
+            ..ExtentImage::default()
+        },
+        write: 0,
+        data: Payload::NONE,
+    };
+    holds_without(Bug::VacatedKeepsData, || {
+        survives_crashes(removal, &[SHOWN, [1, 1, 1, 0]])
     });
 }
 
