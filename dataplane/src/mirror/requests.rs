@@ -62,6 +62,8 @@ pub(super) enum Purpose {
         job: u16,
         step: JobStep,
     },
+    /// A flush of the stripes of several visits.
+    FlushStripes,
     /// A request that brings the home of a column, in this state, into use.
     Home {
         column: u32,
@@ -89,12 +91,14 @@ pub(super) enum JobStep {
         member: u8,
     },
     Read {
+        stripe: u8,
         column: u8,
     },
     /// A change or flush of a column.
     Column,
     /// A read of a replica's record with these blocks, into a place of the sheet.
     Mirror {
+        stripe: u8,
         place: u8,
         valid: u16,
     },

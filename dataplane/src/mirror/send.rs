@@ -187,6 +187,8 @@ impl Mirror {
             Purpose::Piece { .. } | Purpose::Edge { .. } => self.piece_reply(pending, reply, out),
             Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
             Purpose::Job { job, step } => self.job_reply(job.into(), step, pending, reply, out),
+            Purpose::FlushStripes if reply == Some(Reply::Done) => {}
+            Purpose::FlushStripes => self.column_disk_changed(d),
             Purpose::Home { .. } => self.home_reply(pending, reply, out),
             Purpose::Decode { decoder, column } => {
                 self.decode_reply(decoder.into(), column.into(), reply, out)

@@ -1,6 +1,7 @@
 //! Runs the simulator of one node with coded volumes.
 
 use unibody_tests::seeds::{Simulator, amount, for_each_seed};
+use unibody_tests::sim::common::profile::STAMPED;
 use unibody_tests::sim::node;
 use unibody_tests::sim::node::script;
 
@@ -80,13 +81,13 @@ fn each_planted_bug_is_found() {
 #[test]
 fn a_crash_at_any_write_of_the_coding_loses_nothing() {
     let scripts = script::CODED.len() as u64;
-    for_each_seed(0..scripts * amount(1, 4), |n| {
+    for_each_seed(0..2 * scripts * amount(1, 4), |n| {
         let (name, steps) = script::CODED[(n % scripts) as usize];
-        let all = script::exhaust(steps, n / scripts);
+        let draw = n / scripts / 2 + n / scripts % 2 * STAMPED;
+        let all = script::exhaust(steps, draw);
         assert!(
             all.failed.is_none() && all.runs > 100,
-            "{name}, draw {}: {all:?}",
-            n / scripts
+            "{name}, draw {draw}: {all:?}"
         );
     });
 }

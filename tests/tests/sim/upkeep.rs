@@ -1,6 +1,8 @@
-//! Limits what merges, discards and streams cost each copy, and checks that one discard frees its space. Time is virtual.
+//! Limits what merges, discards, streams and coding cost, and checks that one discard frees its space. Time is virtual.
 
+use unibody_dataplane::mirror::Allowance;
 use unibody_dataplane::mirror::OpKind::{Discard, Write};
+use unibody_dataplane::pace::{FLOOR, UNPACED};
 use unibody_tests::sim::meter::{Kind, Load, Meter};
 
 const MIB: u64 = 512;
@@ -42,8 +44,37 @@ fn discards_and_streams_share_their_flushes() {
         "{:#.3?}",
         [discard, unwritten, new, frozen].map(|cost| (cost.flushes, cost.zeroed))
     );
-    assert!(discard.flushes <= 0.12 && discard.zeroed <= 256.0 && unwritten.flushes == 0.0);
+    assert!(discard.flushes <= 0.07 && discard.zeroed <= 256.0 && unwritten.flushes == 0.0);
     assert!(new.flushes <= 0.35 && frozen.flushes <= 0.35);
+}
+
+#[test]
+fn a_short_discard_of_two_copies_takes_few_flushes() {
+    let mut meter = Meter::mirrored(192);
+    let cost = meter.stream(&[Discard], 0..192);
+    println!("{cost:.3?}");
+    assert_eq!(meter.used_extents(), 0);
+    assert!(cost.flushes <= 0.15 && cost.operations <= 8.0);
+}
+
+#[test]
+fn coding_takes_few_operations_and_shares_its_flushes() {
+    let paced = Allowance {
+        tasks: 1,
+        bytes: FLOOR / 10,
+    };
+    let costs = [UNPACED, paced].map(|allowance| {
+        let mut meter = Meter::mirrored(256);
+        let cost = meter.code(allowance);
+        println!("{cost:.3?}");
+        assert_eq!(meter.used_extents(), 256 * 24);
+        cost
+    });
+    assert!(
+        costs
+            .iter()
+            .all(|cost| cost.operations <= 100.0 && cost.flushes <= 2.0)
+    );
 }
 
 /// Discards everything between two backups, each of which keeps its snapshot until the next.

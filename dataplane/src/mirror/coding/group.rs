@@ -134,6 +134,7 @@ pub(super) struct Groups {
     pub(super) troubled: BTreeMap<(u32, u8, Trouble), Unreadable>,
     /// Where the search for the next group to sweep begins.
     pub(super) next_to_sweep: u32,
+    pub(super) unripe: super::ripen::Unripe,
     /// Requests that create, map or close homes.
     pub(super) asking: u32,
     /// The groups with exactly k readable columns, those with fewer, the rows to build, and the columns without a home.
@@ -155,6 +156,7 @@ impl Default for Groups {
             unproved: ChunkSet::default(),
             troubled: BTreeMap::new(),
             next_to_sweep: 0,
+            unripe: Default::default(),
             asking: 0,
             tally: [0; 4],
         }

@@ -1,6 +1,6 @@
 //! The state of a job: the visit of a region, or the mend of a row.
 //!
-//! A job gets the digests of its row from the homes of the group. Then it works on one stripe after the other, so that it needs
+//! A job gets the digests of its row from the homes of the group. Then it works on a few stripes at a time, so that it needs
 //! little memory and the reactor never computes for long. It sends a round of requests, and goes on when all are answered.
 
 use super::group::Cause;
@@ -10,6 +10,9 @@ use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::mirror::task::Errand;
 use crate::replica::ChunkRef;
 use crate::stripe::{self, Plan, Record};
+
+/// Most stripes of a round.
+pub(super) const ROUND_MAX: usize = 4;
 
 /// A home that takes part in a job.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +77,14 @@ pub(super) struct Visit {
     pub(super) records: [Vec<Record>; EXTENTS_PER_REGION],
     /// The last version before the visit. No later one is stable while the replicas may differ.
     pub(super) since: Version,
-    pub(super) plan: Plan,
+    /// By the stripe in the row.
+    pub(super) plans: [Plan; EXTENTS_PER_REGION],
+    /// It takes several stripes in a round, and shares its flushes with other visits. That takes slots sooner and frees them later.
+    pub(super) is_batched: bool,
+    /// It may also send a [`Merge`](crate::replica::Request::Merge).
+    pub(super) may_merge: bool,
+    /// It has moved a record out of epoch zero in that way.
+    pub(super) has_raised: bool,
     /// The records to shed at the end, by their extent in the chunk.
     pub(super) sheds: Vec<(u16, Record)>,
     /// The replicas were flushed.
@@ -107,6 +117,8 @@ pub(super) struct Job {
     pub(super) version: Version,
     pub(super) asked: ColumnMask,
     pub(super) sheet: Sheet,
+    /// The same for the other stripes of the round.
+    pub(super) aside: [(Version, ColumnMask, Sheet); ROUND_MAX],
     pub(super) out: u32,
     /// When the last round began.
     pub(super) at: u64,
@@ -217,6 +229,26 @@ impl Job {
         whole.any(|(n, member)| {
             member.in_doubt || stored >> member.column & 1 != 0 && self.part_of(n).is_none()
         })
+    }
+
+    /// Makes another stripe of the round the present one.
+    pub(super) fn turn_to(&mut self, stripe: usize) {
+        for n in [std::mem::replace(&mut self.stripes.start, stripe), stripe] {
+            let (version, asked, sheet) = &mut self.aside[n % ROUND_MAX];
+            std::mem::swap(&mut self.version, version);
+            std::mem::swap(&mut self.asked, asked);
+            std::mem::swap(&mut self.sheet, sheet);
+        }
+    }
+
+    /// The stripes that a visit works on together with the present one: those of half a region.
+    pub(super) fn round(&mut self) -> std::ops::Range<usize> {
+        let count = match self.visit().is_batched {
+            true => 2 * ROUND_MAX / self.group.scheme.data() as usize,
+            false => 1,
+        };
+        let first = self.stripes.start / count * count;
+        first..first + count
     }
 
     /// Empties the sheet for the stripe of a version.

@@ -11,7 +11,7 @@
 //! * `writes`: notes and throttles writes. `reads`: reads of columns. `current`: which of them need a cross-check.
 //! * `pick`: the next visit. `visit`: lifts, sinks and sheds a region. `leave`: lifts bands whose scheme changes.
 //! * `tend`: creates, maps and promotes columns. `mend`: builds, repairs and proves a row. `run`: what visits and mends share.
-//! * `trim`: frees what is discarded.
+//! * `trim`: frees what is discarded. `ripen`: flushes new stripes. `shed`: the end of a visit.
 
 mod current;
 mod decoders;
@@ -22,7 +22,9 @@ mod leave;
 mod mend;
 mod pick;
 mod reads;
+mod ripen;
 mod run;
+mod shed;
 mod sheet;
 mod tend;
 mod trim;
@@ -101,6 +103,7 @@ impl Mirror {
             self.watch_heat(out);
             self.choose_leaving();
             self.watch_jobs();
+            self.watch_batches(out);
         }
     }
 
@@ -206,6 +209,7 @@ impl Mirror {
                 || !coding.leaving.is_empty()
                 || coding.next_band < self.config.code.columns.bands()
                 || coding.groups.is_busy()
+                || coding.groups.unripe.oldest().is_some()
                 || !coding.heat.unmapped.is_empty()
         };
         match coding.is_on {

@@ -55,6 +55,7 @@ impl Mirror {
             version: Version::ZERO,
             asked: 0,
             sheet: Sheet::default(),
+            aside: Default::default(),
             out: 0,
             at: self.now,
             failed: false,
@@ -72,6 +73,7 @@ impl Mirror {
             Some(old) => {
                 *old = Job {
                     sheet: std::mem::take(&mut old.sheet),
+                    aside: std::mem::take(&mut old.aside),
                     ..job
                 }
             }
@@ -171,8 +173,12 @@ impl Mirror {
                 view: View::Epoch(record.epoch),
                 data: job.sheet.payload(column, 0),
             };
+            let step = JobStep::Read {
+                stripe: job.stripes.start as u8,
+                column: column as u8,
+            };
             self.spend_on_job(j, EXTENT as u64);
-            self.ask_member(j, member, JobStep::Read { column: column as u8 }, request, out);
+            self.ask_member(j, member, step, request, out);
         }
     }
 
@@ -298,6 +304,9 @@ impl Mirror {
             job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
             return self.tend_later(group);
         }
+        if let JobStep::Read { stripe, .. } | JobStep::Mirror { stripe, .. } = step {
+            job.turn_to(stripe.into());
+        }
         match (step, reply) {
             (JobStep::Change { chunk, slot }, Some(Reply::Done)) => {
                 job.visit().unconfirmed -= 1;
@@ -338,7 +347,7 @@ impl Mirror {
                 }
             }
             (
-                JobStep::Read { column },
+                JobStep::Read { column, .. },
                 Some(Reply::Read {
                     holes, bad, stripe, ..
                 }),
@@ -349,7 +358,7 @@ impl Mirror {
                     .source(column.into())
                     .is_some_and(|part| part.bad | good != BlockMask::MAX);
             }
-            (JobStep::Mirror { place, valid }, Some(Reply::Read { holes, bad, .. })) => {
+            (JobStep::Mirror { place, valid, .. }, Some(Reply::Read { holes, bad, .. })) => {
                 job.sheet.fill_with_zeros(place.into(), holes);
                 job.sheet.good[usize::from(place)] = !(bad | holes & valid);
             }

@@ -11,12 +11,16 @@ use crate::code::{ColumnMask, Group, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
 use crate::mirror::chunk::slots;
+use crate::mirror::limits::FULL;
 use crate::mirror::requests::{JobStep, Purpose};
-use crate::mirror::task::{Errand, Ripe};
+use crate::mirror::task::Errand;
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request, Span, View};
 use crate::stripe::{self, Plan, Record, Step, Stripe, Urge};
+
+/// What a change of epoch costs of an allowance: its share of a journal block.
+const RAISE_BYTES: u64 = 512;
 
 impl Mirror {
     /// Continues a task whose replicas are equal. Returns whether a job has taken over its lock.
@@ -35,10 +39,19 @@ impl Mirror {
         let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c, region) & 1 == 0;
         let chunk = &self.chunks[c as usize];
         let is_same = task.members == chunk.in_sync | chunk.active & !chunk.lost;
+        let unripe = self.coding.groups.unripe.oldest();
+        let is_early = errand
+            .ripe
+            .zip(unripe)
+            .is_some_and(|(ripe, from)| ripe.version >= from);
+        let is_batched = self.is_upgraded() && self.coding.heat.fill < FULL && errand.urge != Urge::Trim;
+        // A rebuilding replica could be the only one that keeps a merge, and no dirty mark would tell.
+        let may_merge =
+            is_batched && task.merge_max > 0 && task.given_up == 0 && task.members == task.in_sync;
         let Some(group) = self
             .group_for(c, errand.urge)
             .filter(is_free)
-            .filter(|_| is_same && !is_unsure)
+            .filter(|_| is_same && !is_unsure && !is_early)
         else {
             self.retry_visit(place, errand);
             return false;
@@ -57,7 +70,10 @@ impl Mirror {
             replicas: task.members,
             records: std::mem::take(&mut task.kept),
             since: self.versions.last(),
-            plan: Plan::default(),
+            plans: Default::default(),
+            is_batched,
+            may_merge,
+            has_raised: false,
             sheds: Vec::new(),
             is_held: false,
             unconfirmed: 0,
@@ -86,22 +102,62 @@ impl Mirror {
         let job = &mut self.coding.jobs[j];
         match job.stage {
             Stage::Digesting | Stage::Writing if job.stripes.is_empty() => self.secure_visit(j, out),
-            Stage::Digesting | Stage::Writing => self.plan_stripe(j, out),
-            Stage::Reading => {
-                let plan = job.visit().plan;
-                match plan.step {
-                    Step::Lift(extents) if !self.fetch(j, extents & stripe::filled(plan.version), out) => {
-                        return;
-                    }
-                    Step::Lift(extents) => self.lift(j, &plan, extents, out),
-                    Step::Sink(filled) => self.sink(j, &plan, filled, out),
-                    Step::Shed(extents) => self.prove(j, &plan, extents, out),
-                    Step::Stay | Step::Mend => {}
-                }
-                self.coding.jobs[j].end_stripe();
-            }
+            Stage::Digesting | Stage::Writing => self.begin_stripes(j, out),
+            Stage::Reading => self.end_stripes(j, out),
             _ => self.shed(j, out),
         }
+    }
+
+    /// Calls `step` with each stripe of the round as the present one, and with its plan.
+    fn for_each_stripe(&mut self, j: usize, mut step: impl FnMut(&mut Self, Plan)) {
+        for stripe in self.coding.jobs[j].round() {
+            let job = &mut self.coding.jobs[j];
+            job.turn_to(stripe);
+            let plan = job.visit().plans[stripe];
+            if !job.failed {
+                step(self, plan);
+            }
+        }
+    }
+
+    /// Plans a round, and reads what it needs. Adjacent extents are asked for in a row, so that their disk can join the reads.
+    fn begin_stripes(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let Visit {
+            place: (c, _),
+            replicas,
+            is_batched,
+            ..
+        } = *self.coding.jobs[j].visit();
+        let sources = self
+            .least_loaded(c, replicas)
+            .filter(|_| is_batched)
+            .map_or(replicas, |slot| 1 << slot);
+        self.for_each_stripe(j, |mirror, _| mirror.plan_stripe(j, sources, out));
+        let columns = self.coding.jobs[j].group.scheme.mask();
+        self.for_each_stripe(j, |mirror, plan| {
+            if matches!(plan.step, Step::Shed(extents) if extents & stripe::filled(plan.version) != 0) {
+                mirror.read_parts(j, columns, out);
+            }
+        });
+    }
+
+    /// Takes the steps of a round, unless a lift has more to read.
+    fn end_stripes(&mut self, j: usize, out: &mut Vec<Effect>) {
+        self.for_each_stripe(j, |mirror, plan| {
+            if let Step::Lift(extents) = plan.step {
+                mirror.fetch(j, extents & stripe::filled(plan.version), out);
+            }
+        });
+        if self.coding.jobs[j].out > 0 {
+            return;
+        }
+        self.for_each_stripe(j, |mirror, plan| match plan.step {
+            Step::Lift(extents) => mirror.lift(j, &plan, extents, out),
+            Step::Sink(filled) => mirror.sink(j, &plan, filled, out),
+            Step::Shed(extents) => mirror.prove(j, &plan, extents, out),
+            Step::Stay | Step::Mend => {}
+        });
+        self.coding.jobs[j].end_stripe();
     }
 
     /// The index in its chunk of an extent of the present stripe.
@@ -210,8 +266,8 @@ impl Mirror {
         self.put_record(j, self.extent_above(j, extent), record, (write, data), out);
     }
 
-    /// Plans the present stripe, and reads what its step needs.
-    fn plan_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+    /// Plans the present stripe, and reads the twins that its step needs from one of these replicas.
+    fn plan_stripe(&mut self, j: usize, sources: u8, out: &mut Vec<Effect>) {
         let plan = self.next_plan(j);
         let (group, c) = (self.coding.jobs[j].group, self.coding.jobs[j].visit().place.0);
         let has_room = match plan.step {
@@ -232,8 +288,8 @@ impl Mirror {
         };
         let (job, turn) = (&mut self.coding.jobs[j], self.coding.groups[group].turn);
         job.begin_stripe(plan.version);
-        let visit = job.visit();
-        visit.plan = plan;
+        let (n, visit) = (job.stripes.start, job.visit());
+        visit.plans[n] = plan;
         let is_ripe = visit
             .errand
             .ripe
@@ -242,27 +298,38 @@ impl Mirror {
             Step::Stay => {}
             Step::Mend => self.coding.jobs[j].surprised |= self.await_repair(j),
             _ if !has_room => {
-                (visit.is_postponed, visit.lacks_room, visit.plan.step) = (true, true, Step::Stay)
+                (visit.is_postponed, visit.lacks_room, visit.plans[n].step) = (true, true, Step::Stay)
             }
             Step::Shed(_) if !is_ripe && plan.version != Version::ZERO => {
-                (visit.ripens, visit.plan.step) = (true, Step::Stay)
+                (visit.ripens, visit.plans[n].step) = (true, Step::Stay)
             }
             Step::Lift(_) => _ = self.has_sheet(j),
             Step::Sink(filled) => {
                 if !planted::on(Bug::SinkBeforeHold) {
                     self.hold_replicas(j, out);
                 }
-                self.read_twins(j, &plan, filled, 0, out);
+                self.read_twins(j, &plan, filled, (sources, 0), out);
             }
             Step::Shed(extents) => {
-                if self.read_twins(j, &plan, extents & stripe::filled(plan.version), MIRROR, out) {
-                    self.read_parts(j, group.scheme.mask(), out);
-                }
+                self.read_twins(
+                    j,
+                    &plan,
+                    extents & stripe::filled(plan.version),
+                    (sources, MIRROR),
+                    out,
+                );
             }
         }
     }
 
-    fn ask_replica(&mut self, j: usize, slot: u8, step: JobStep, request: Request, out: &mut Vec<Effect>) {
+    pub(super) fn ask_replica(
+        &mut self,
+        j: usize,
+        slot: u8,
+        step: JobStep,
+        request: Request,
+        out: &mut Vec<Effect>,
+    ) {
         let job = &mut self.coding.jobs[j];
         job.out += 1;
         let c = job.visit().place.0;
@@ -270,14 +337,21 @@ impl Mirror {
     }
 
     /// Makes the records of the region durable as they were when the visit began.
-    fn hold_replicas(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn hold_replicas(&mut self, j: usize, out: &mut Vec<Effect>) {
         let visit = self.coding.jobs[j].visit();
-        let c = visit.place.0;
-        for slot in slots(if std::mem::replace(&mut visit.is_held, true) {
-            0
-        } else {
-            visit.replicas
-        }) {
+        let (c, is_batched) = (visit.place.0, visit.is_batched);
+        let is_stable = |record: &Record| record.image.version <= self.flushes.stable();
+        if std::mem::replace(&mut visit.is_held, true)
+            || is_batched && visit.records.iter().flatten().all(is_stable)
+        {
+            return;
+        }
+        let replicas = visit.replicas;
+        if is_batched && !self.flushes.has_round() {
+            // This spares the next visits their flushes.
+            self.begin_round(out);
+        }
+        for slot in slots(replicas) {
             let there = &self.chunks[c as usize].slots[usize::from(slot)];
             if there.last_write > self.disks[usize::from(there.disk)].flushed_to {
                 self.ask_replica(j, slot, JobStep::Replica, Request::Flush, out);
@@ -285,25 +359,21 @@ impl Mirror {
         }
     }
 
-    /// Reads the twins of these extents into the places from `to` on. Returns whether it reads any.
+    /// Reads the twins of these extents into the places from `to` on.
     fn read_twins(
         &mut self,
         j: usize,
         plan: &Plan,
         extents: ColumnMask,
-        to: usize,
+        (sources, to): (u8, usize),
         out: &mut Vec<Effect>,
-    ) -> bool {
+    ) {
         if extents == 0 || !self.has_sheet(j) {
-            return false;
+            return;
         }
-        let Visit {
-            place: (c, _),
-            replicas,
-            ..
-        } = *self.coding.jobs[j].visit();
+        let c = self.coding.jobs[j].visit().place.0;
         for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
-            let slot = self.least_loaded(c, replicas).expect("a chunk has replicas");
+            let slot = self.least_loaded(c, sources).expect("a chunk has replicas");
             let span = Span {
                 chunk: self.chunk_ref(c, slot),
                 extent: self.extent_above(j, extent),
@@ -312,6 +382,7 @@ impl Mirror {
             };
             let data = self.coding.jobs[j].sheet.payload(to + extent, 0);
             let step = JobStep::Mirror {
+                stripe: self.coding.jobs[j].stripes.start as u8,
                 place: (to + extent) as u8,
                 valid: twin.image.valid,
             };
@@ -329,7 +400,6 @@ impl Mirror {
                 out,
             );
         }
-        true
     }
 
     /// Has a visit that meets damage repeated. Returns false if that is in vain: the region then waits for a write or the scrub.
@@ -352,7 +422,7 @@ impl Mirror {
     }
 
     /// Puts a record on all replicas.
-    fn put_record(
+    pub(super) fn put_record(
         &mut self,
         j: usize,
         extent: u16,
@@ -384,14 +454,67 @@ impl Mirror {
         }
     }
 
+    /// Replaces the record of the epoch `older` on all replicas. They change only their journals before they answer.
+    pub(super) fn swap_record(
+        &mut self,
+        j: usize,
+        extent: u16,
+        older: Version,
+        Record { epoch, mut image }: Record,
+        out: &mut Vec<Effect>,
+    ) {
+        image.version = self.next_version(out);
+        let Visit {
+            place: (c, _),
+            replicas,
+            ..
+        } = *self.coding.jobs[j].visit();
+        for slot in slots(replicas) {
+            let request = Request::Merge {
+                chunk: self.chunk_ref(c, slot),
+                extent,
+                epoch,
+                older,
+                image,
+                write: 0,
+                data: Payload::NONE,
+            };
+            self.coding.jobs[j].visit().unconfirmed += 1;
+            self.spend_on_job(j, if epoch == older { BLOCK as u64 } else { RAISE_BYTES });
+            self.ask_replica(j, slot, JobStep::Change { chunk: c, slot }, request, out);
+        }
+    }
+
+    /// Moves a twin out of epoch zero without copying it: its lift and the merge that would follow, in one step. Returns whether it did.
+    fn raise(&mut self, j: usize, plan: &Plan, extent: usize, out: &mut Vec<Effect>) -> bool {
+        let (above, visit) = (self.extent_above(j, extent), self.coding.jobs[j].visit());
+        let is_ready = |Record { epoch, image }: &Record| {
+            *epoch == Version::ZERO && image.valid != 0 && image.version <= self.flushes.stable()
+        };
+        let is_bare = stripe::filled(plan.version) >> extent & 1 == 0;
+        let Some(Record { mut image, .. }) =
+            plan.twins[extent].filter(|twin| visit.may_merge && is_bare && is_ready(twin))
+        else {
+            return false;
+        };
+        (visit.goes_on, visit.has_raised) = (true, true);
+        let (Record { epoch, .. }, missing) = plan.lifted(extent);
+        image.zero |= missing;
+        self.swap_record(j, above, Version::ZERO, Record { epoch, image }, out);
+        true
+    }
+
     /// Gives a record a new version, so that it counts as written after its stripe, and its region stays dirty.
-    fn touch_record(&mut self, j: usize, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
+    pub(super) fn touch_record(&mut self, j: usize, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
         record.image.version = self.next_version(out);
         self.put_record(j, extent, record, (0, Payload::NONE), out);
     }
 
     fn lift(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         for extent in members(extents) {
+            if self.raise(j, plan, extent, out) {
+                continue;
+            }
             let (mut record, missing) = plan.lifted(extent);
             if record.image.known() == BlockMask::MAX && plan.twins[extent] == Some(record) {
                 self.refill(j, plan, extent, out);
@@ -495,122 +618,5 @@ impl Mirror {
                 self.touch_record(j, above, twin, out);
             }
         }
-    }
-
-    /// Makes durable what the next step relies on.
-    fn secure_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
-        let job = &mut self.coding.jobs[j];
-        job.stage = Stage::Securing;
-        let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
-        let Visit {
-            place: (c, _),
-            errand,
-            replicas,
-            ripens,
-            goes_on,
-            ..
-        } = *job.visit();
-        // The columns have not changed since the stripes began to ripen, and clones have had the time to learn of them.
-        let ripe = errand
-            .ripe
-            .filter(|ripe| ripe.turn == self.coding.groups[job.group].turn);
-        let config = ripe.map_or(self.config.config, |ripe| ripe.config);
-        for member in (0..homes).filter(|_| ripens && !planted::on(Bug::ShedBeforeFlush)) {
-            self.ask_member(j, member, JobStep::Column, Request::Flush, out);
-        }
-        if errand.urge == Urge::Leave && !goes_on && !planted::on(Bug::LiftedBeforeFlush) {
-            self.hold_replicas(j, out);
-        }
-        for slot in slots(replicas).filter(|_| sheds) {
-            self.ask_replica(
-                j,
-                slot,
-                JobStep::Replica,
-                Request::Guard {
-                    chunk: self.chunk_ref(c, slot),
-                    config,
-                },
-                out,
-            );
-        }
-    }
-
-    fn shed(&mut self, j: usize, out: &mut Vec<Effect>) {
-        self.coding.jobs[j].stage = Stage::Ending;
-        for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
-            self.coding.counts.extents_shed += 1;
-            self.coding.is_room_outdated = true;
-            self.touch_record(j, extent, record, out);
-            self.put_record(
-                j,
-                extent,
-                Record {
-                    image: ExtentImage::default(),
-                    ..record
-                },
-                (0, Payload::NONE),
-                out,
-            );
-        }
-    }
-
-    /// Unlocks the region, and queues what follows.
-    pub(super) fn end_coding_visit(&mut self, visit: &Visit, group: Group, failed: bool) {
-        let Visit {
-            place: place @ (c, region),
-            errand,
-            ..
-        } = *visit;
-        if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
-            self.unsettle(c, region);
-            self.chunks[c as usize].intact &= !(1 << region);
-        }
-        let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
-        let heat = &mut self.coding.heat;
-        // Writes do not wait for visits that only find the disks full.
-        if !visit.lacks_room || visit.goes_on || visit.ripens || !visit.sheds.is_empty() {
-            heat.visited_at = self.now;
-        }
-        if failed || visit.is_postponed && errand.urge == Urge::Leave {
-            self.retry_visit(place, errand);
-        } else if visit.goes_on {
-            heat.add(self.now, place, errand);
-        } else if errand.urge == Urge::Leave {
-            self.has_left(place);
-        } else {
-            heat.set_mirrored(place, left > 0);
-            if visit.lacks_room && heat.ripening > 0 {
-                heat.suggest(self.now + self.limits.ripen_ms, place, errand.urge);
-            }
-            if visit.is_postponed {
-                heat.write(place, false);
-            }
-            if visit.lacks_room || visit.ripens {
-                self.coding.counts.lacks_room = heat.ripening == 0 && !visit.ripens;
-            }
-            if visit.ripens {
-                let ripe = Ripe {
-                    version: self.versions.last(),
-                    config: self.config.config,
-                    turn: self.coding.groups[group].turn,
-                };
-                heat.add(
-                    self.now + self.limits.ripen_ms,
-                    place,
-                    Errand {
-                        urge: Urge::Tidy,
-                        ripe: Some(ripe),
-                    },
-                );
-            } else {
-                if left > 0 && !visit.sheds.is_empty() {
-                    heat.again(place);
-                }
-                self.earn_credit();
-            }
-        }
-        self.chunks[c as usize].locked &= !(1 << region);
-        self.touch(c);
-        self.recheck_region(c, region);
     }
 }

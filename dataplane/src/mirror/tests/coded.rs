@@ -109,6 +109,56 @@ fn a_column_is_whole_when_it_is_durable() {
     holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
+/// A volume with stamps, 2.5 s after an unflushed write has hidden its stripe. No flush of one disk has ended since.
+fn rewritten(slow: u16) -> Scene {
+    let (mut scene, arena) = (
+        Scene::striped(Some(Scheme::TwoOne), HomeState::Whole),
+        Arena::new(1).unwrap(),
+    );
+    scene.mirror.limits.ripen_ms = 1_000;
+    scene.config.stamp = crate::stamp::Stamp {
+        config: scene.config.config + 1,
+        digest: 7,
+    };
+    scene.follow();
+    scene.play();
+    scene.flushes_lost.push(VolumeDisk(slow));
+    scene.submit(0, OpKind::Write, &arena);
+    scene.play();
+    let key = scene.mirror.chunk_ref(0, 0).key;
+    let image = ExtentImage {
+        version: scene.newest[0],
+        ..full()
+    };
+    let twins = (0..4).map(|n| ((n / 2, key, Version(1), n % 2), image));
+    scene.records.as_mut().unwrap().0.extend(twins);
+    scene.pass(100, 2_500);
+    scene
+}
+
+#[test]
+fn records_that_are_not_stable_are_flushed_before_they_sink() {
+    holds_without(Bug::SinkBeforeHold, || {
+        rewritten(1).mirror.status().coding.stripes_written == 0
+    });
+}
+
+#[test]
+fn a_stripe_ripens_from_the_end_of_a_shared_flush() {
+    holds_without(Bug::ShedBeforeFlush, || {
+        let mut scene = rewritten(2);
+        scene.flushes_lost.clear();
+        for id in std::mem::take(&mut scene.stuck) {
+            scene.mirror.replied(id, Reply::Done, &mut scene.out);
+        }
+        let shed = [(2_600, 3_400), (3_500, 4_500)].map(|(from, to)| {
+            scene.pass(from, to);
+            scene.mirror.status().coding.extents_shed
+        });
+        shed == [0, 2]
+    });
+}
+
 #[test]
 fn a_column_without_a_home_counts_as_away() {
     let mut scene = Scene::new();

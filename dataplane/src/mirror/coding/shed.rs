@@ -1,0 +1,143 @@
+//! The end of a visit: it makes its steps durable, sheds the records that it has proved, and queues the next visit.
+
+use super::job::{Stage, Visit};
+use crate::code::Group;
+use crate::memory::Payload;
+use crate::mirror::chunk::slots;
+use crate::mirror::requests::JobStep;
+use crate::mirror::task::{Errand, Ripe};
+use crate::mirror::{Effect, Mirror};
+use crate::planted::{self, Bug};
+use crate::replica::{ExtentImage, Request};
+use crate::stripe::{Record, Urge};
+
+impl Mirror {
+    /// Makes durable what the next step relies on.
+    pub(super) fn secure_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[j];
+        job.stage = Stage::Securing;
+        let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
+        let Visit {
+            place: (c, _),
+            errand,
+            replicas,
+            ripens,
+            goes_on,
+            is_batched,
+            ..
+        } = *job.visit();
+        // The columns have not changed since the stripes began to ripen, and clones have had the time to learn of them.
+        let ripe = errand
+            .ripe
+            .filter(|ripe| ripe.turn == self.coding.groups[job.group].turn);
+        let config = ripe.map_or(self.config.config, |ripe| ripe.config);
+        if ripens && !planted::on(Bug::ShedBeforeFlush) {
+            match is_batched {
+                true => self.join_batch(j, out),
+                false => (0..homes)
+                    .for_each(|member| self.ask_member(j, member, JobStep::Column, Request::Flush, out)),
+            }
+        }
+        if errand.urge == Urge::Leave && !goes_on && !planted::on(Bug::LiftedBeforeFlush) {
+            self.hold_replicas(j, out);
+        }
+        for slot in slots(replicas).filter(|_| sheds) {
+            self.ask_replica(
+                j,
+                slot,
+                JobStep::Replica,
+                Request::Guard {
+                    chunk: self.chunk_ref(c, slot),
+                    config,
+                },
+                out,
+            );
+        }
+    }
+
+    pub(super) fn shed(&mut self, j: usize, out: &mut Vec<Effect>) {
+        self.coding.jobs[j].stage = Stage::Ending;
+        for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
+            self.coding.counts.extents_shed += 1;
+            self.coding.is_room_outdated = true;
+            let none = Record {
+                image: ExtentImage::default(),
+                ..record
+            };
+            // Discards may be waiting for the slots of zeros, which a merge would free later.
+            if self.coding.jobs[j].visit().may_merge && record.image.valid != 0 {
+                self.swap_record(j, extent, record.epoch, none, out);
+            } else {
+                self.touch_record(j, extent, record, out);
+                self.put_record(j, extent, none, (0, Payload::NONE), out);
+            }
+        }
+    }
+
+    /// Unlocks the region, and queues what follows.
+    pub(super) fn end_coding_visit(&mut self, visit: &Visit, group: Group, failed: bool) {
+        let Visit {
+            place: place @ (c, region),
+            errand,
+            ..
+        } = *visit;
+        if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
+            self.unsettle(c, region);
+            self.chunks[c as usize].intact &= !(1 << region);
+        }
+        let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
+        // The regions that are raised before the next tick share one flush.
+        let pause = u64::from(visit.has_raised && self.coding.heat.errands() < self.window());
+        let flush_ms = if visit.is_batched {
+            self.batch_ms() * 5 / 4
+        } else {
+            0
+        };
+        let heat = &mut self.coding.heat;
+        // Writes do not wait for visits that only find the disks full.
+        if !visit.lacks_room || visit.goes_on || visit.ripens || !visit.sheds.is_empty() {
+            heat.visited_at = self.now;
+        }
+        if failed || visit.is_postponed && errand.urge == Urge::Leave {
+            self.retry_visit(place, errand);
+        } else if visit.goes_on {
+            heat.add(self.now + pause, place, errand);
+        } else if errand.urge == Urge::Leave {
+            self.has_left(place);
+        } else {
+            heat.set_mirrored(place, left > 0);
+            if visit.lacks_room && heat.ripening > 0 {
+                heat.suggest(self.now + self.limits.ripen_ms, place, errand.urge);
+            }
+            if visit.is_postponed {
+                heat.write(place, false);
+            }
+            if visit.lacks_room || visit.ripens {
+                self.coding.counts.lacks_room = heat.ripening == 0 && !visit.ripens;
+            }
+            if visit.ripens {
+                let ripe = Ripe {
+                    version: self.versions.last(),
+                    config: self.config.config,
+                    turn: self.coding.groups[group].turn,
+                };
+                heat.add(
+                    self.now + flush_ms + self.limits.ripen_ms,
+                    place,
+                    Errand {
+                        urge: Urge::Tidy,
+                        ripe: Some(ripe),
+                    },
+                );
+            } else {
+                if left > 0 && !visit.sheds.is_empty() {
+                    heat.again(place);
+                }
+                self.earn_credit();
+            }
+        }
+        self.chunks[c as usize].locked &= !(1 << region);
+        self.touch(c);
+        self.recheck_region(c, region);
+    }
+}
