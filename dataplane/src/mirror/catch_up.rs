@@ -4,27 +4,10 @@
 use super::deadline::Remaining;
 use super::task::Work;
 use super::{Backlog, Chore, Effect, Mirror, Phase};
-use crate::ids::BootId;
 
 impl Mirror {
     pub(super) fn has_deadlines(&self) -> bool {
         self.limits.deadline_ms > 0
-    }
-
-    /// Begins a pass if an earlier owner may have left discards to free. The coded layer finds its own.
-    pub(super) fn inherit_sweeps(&mut self) {
-        let (history, chunks) = (&self.config.history, &self.config.chunks);
-        let was_served = chunks
-            .lists()
-            .any(|(list, _)| list.iter().any(|slot| slot.boot != BootId::default()));
-        if was_served
-            && self.has_deadlines()
-            && self.is_upgraded()
-            && !history.is_plain()
-            && !history.is_coded
-        {
-            self.sweeps.begin(history.unswept, chunks.len() as u32);
-        }
     }
 
     fn is_rebuilding(&self) -> bool {

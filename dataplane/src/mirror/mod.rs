@@ -300,7 +300,6 @@ impl Mirror {
             counts: Counts::default(),
         };
         mirror.take_config(config, &mut Vec::new());
-        mirror.inherit_sweeps();
         mirror
     }
 

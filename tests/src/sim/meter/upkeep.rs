@@ -30,7 +30,7 @@ impl Meter {
         self.cost(count, latencies)
     }
 
-    /// Discards a MiB, and replaces the owner before it can free that. The new one has half a minute.
+    /// Discards a MiB, and replaces the owner before it can free that. The new one compares the replicas within ten seconds.
     pub fn discard_and_change_owner(&mut self, mib: u64) {
         self.rest();
         self.mirror.allow(Allowance::default(), &mut self.of_mirror);
@@ -38,7 +38,7 @@ impl Meter {
         self.rest();
         self.config.generation.0 += 1;
         let limits = Limits {
-            compare_ms: 6 * 3_600_000,
+            compare_ms: 10_000,
             ..Limits::default()
         };
         self.mirror = Mirror::new(self.config.clone(), limits);
