@@ -300,7 +300,9 @@ impl Pacer {
         let (since, earlier, spent) = self.step;
         let (Counts { requests, slow, .. }, ms) = (pooled.since(earlier), now - since);
         // At a low rate a step must last until a region was copied and paid for, or it would see no slow request.
-        if self.is_patient && (spent == 0 || self.balance < 0) {
+        // A longer debt comes from work that is due by its deadline.
+        let is_paying = self.balance < 0 && ms <= DEBT as u64 * 1_000 / urgency.floor;
+        if self.is_patient && (spent == 0 || is_paying) {
             return;
         }
         if ms < STEP_MS.0 || requests < ENOUGH_REQUESTS && ms < STEP_MS.1 {

@@ -201,3 +201,23 @@ fn volumes_take_turns_at_the_tasks_for_due_regions() {
     assert_eq!(grant(5), []);
     assert_eq!(grant(3), [(7, 1), (2, 1)]);
 }
+
+#[test]
+fn due_work_above_the_rate_does_not_keep_the_rate_from_rising() {
+    let (pressure, mut pacer) = (Pressure::default(), Pacer::default());
+    let allowances = (1..4_000).map(|tick| {
+        let tick = Tick {
+            now: tick * TICK_MS,
+            second: 30,
+            counts: Counts {
+                requests: 100,
+                ..Counts::default()
+            },
+            spent: 256 << 10,
+            has_backlog: true,
+            only_sweeps: true,
+        };
+        pacer.tick(&pressure, tick).bytes
+    });
+    assert!(allowances.max() > Some(1 << 20));
+}

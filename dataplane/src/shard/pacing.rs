@@ -105,8 +105,8 @@ impl Shard {
         // A volume that copies, or has something to copy, is awake.
         for &index in self.schedule.awake() {
             if let Some(volume) = self.volumes.get_mut(index) {
-                let is_rebuilding = volume.mirror.backlog().is_some_and(Backlog::is_rebuild);
-                match is_rebuilding || self.pacing.allowed.contains(&index) {
+                let is_last_copy = volume.mirror.backlog() == Some(Backlog::OneCopy);
+                match is_last_copy || self.pacing.allowed.contains(&index) {
                     true => spent += volume.mirror.take_spent(),
                     false => spent_beside += volume.mirror.take_spent(),
                 }
@@ -117,8 +117,9 @@ impl Shard {
                 }
             }
         }
-        // The due merges of other volumes must not use up the rate of a rebuild.
-        if !waiting.iter().any(|(backlog, _)| backlog.is_rebuild()) {
+        let only_sweeps = waiting.iter().all(|(backlog, _)| *backlog == Backlog::Sweep);
+        // The due work of other volumes must not use up the rate of more urgent work.
+        if only_sweeps && crowded.is_none() {
             spent += spent_beside;
         }
         let is_tight = self
@@ -133,7 +134,7 @@ impl Shard {
             counts: std::mem::take(&mut self.pacing.counts),
             spent,
             has_backlog: !waiting.is_empty(),
-            only_sweeps: waiting.iter().all(|(backlog, _)| *backlog == Backlog::Sweep),
+            only_sweeps,
         };
         let all = self.pacing.pacer.tick(&self.pacing.pressure, tick);
         let chosen = choose(&mut waiting, all.tasks.into(), tick.now, crowded);
