@@ -31,6 +31,8 @@ pub(crate) struct Deadline {
     round: u64,
     /// The tasks that should have begun by now.
     due: f64,
+    /// The part of a task that is due at the start.
+    phase: f64,
 }
 
 impl Deadline {
@@ -47,12 +49,18 @@ impl Deadline {
         }
     }
 
+    /// Shifts the times by a volume's number, so that equal volumes do not all wake at once.
+    pub(super) fn staggered(self, number: u32) -> Self {
+        let phase = (f64::from(number.saturating_sub(1)) * 0.618).fract();
+        Deadline { phase, ..self }
+    }
+
     /// Advances the time by any step.
     pub(crate) fn tick(&mut self, now: u64, remaining: Remaining) {
         let passed = now - std::mem::replace(&mut self.ticked, now);
         let before = std::mem::replace(&mut self.remaining, remaining);
         if before.regions == 0 || remaining.regions == 0 {
-            (self.age, self.round, self.due) = (0, remaining.regions, 0.0);
+            (self.age, self.round, self.due) = (0, remaining.regions, self.phase);
             return;
         }
         let (tasks, time_left) = (remaining.tasks as f64, self.aim.saturating_sub(self.age));
@@ -128,6 +136,23 @@ mod tests {
             behind.extend(deadline.status().is_behind.then_some(now));
         }
         (behind, most)
+    }
+
+    #[test]
+    fn equal_volumes_are_due_at_different_times() {
+        let times = std::collections::BTreeSet::from_iter((1..=100).map(|number| {
+            let mut deadline = Deadline::new(Chore::Scrub, 1 << 30).staggered(number);
+            deadline.tick(
+                0,
+                Remaining {
+                    regions: 64,
+                    tasks: 64,
+                    is_blocked: false,
+                },
+            );
+            deadline.due_ms()
+        }));
+        assert_eq!(times.len(), 100);
     }
 
     #[test]

@@ -270,7 +270,7 @@ impl Mirror {
             compares: Compares::new(limits.compare_ms != 0),
             scrub: Scrub::default(),
             deadlines: Chore::ALL.map(|chore| match chore {
-                Chore::Scrub => Deadline::new(chore, limits.scrub_ms),
+                Chore::Scrub => Deadline::new(chore, limits.scrub_ms).staggered(config.id.0),
                 _ => Deadline::new(chore, limits.deadline_ms),
             }),
             due_tasks: 0,
