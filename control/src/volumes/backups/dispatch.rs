@@ -90,7 +90,8 @@ impl Dispatcher {
     /// Whether a round has anything to do. This costs no request to a node.
     pub(crate) fn has_work(&self, backups: &Backups, now: u64) -> bool {
         // A new leader asks at once, so that it need not wait for a silent node when backups become due.
-        self.answers.is_empty() && !backups.schedules.is_empty()
+        // It goes on asking, so that an old silence is not taken for the present one.
+        (self.answers.is_empty() || !self.silent.is_empty()) && !backups.schedules.is_empty()
             || self.orders().next().is_some()
             || !self.unpruned.is_empty()
             || !self.first.is_empty()
