@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use super::chunk::Slot;
+use super::limits::FULL;
 use super::set::ChunkSet;
 use crate::ids::{BootId, DiskUuid, PowerId, Version};
 use crate::replica::Held;
@@ -34,6 +35,14 @@ pub(super) struct Room {
 }
 
 impl Room {
+    /// The slots that discards above snapshots may take. They never fill a disk to 85 %, where clones are refused, or to 90 %,
+    /// where snapshots are deleted. A disk between the two needs them most.
+    pub(super) fn spare_for_discards(free: u64, slots: u64) -> u64 {
+        let free_at = |fill: u64| slots * (100 - fill) / 100;
+        let most = if free > free_at(FULL) { FULL - 1 } else { FULL + 3 };
+        free.saturating_sub(free_at(most))
+    }
+
     /// The used part, in percent.
     pub(super) fn fill(self) -> u64 {
         100u64.saturating_sub(self.free.saturating_mul(100) / self.slots)

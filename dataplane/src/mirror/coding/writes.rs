@@ -189,7 +189,7 @@ impl Mirror {
             slots: u64::from(slots).saturating_sub(reserve.by_data).max(1),
             // Other volumes may trim at the same time.
             for_trims: spare.min((spare / 8).max(EXTENTS_PER_REGION as u64)),
-            for_discards: free.saturating_sub(reserve.by_data + u64::from(slots) * (100 - FULL) / 100) / 8,
+            for_discards: Room::spare_for_discards(free.saturating_sub(reserve.by_data), slots.into()) / 8,
             trimmed: 0,
             known_until: self.now + ROOM_MS,
             records,

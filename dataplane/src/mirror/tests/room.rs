@@ -73,3 +73,9 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
     assert_eq!(scene.first[0], scene.first[1]);
 }
+
+#[test]
+fn discards_stop_short_of_each_fill_that_refuses_or_deletes_something() {
+    let spare = |used: u64| used + crate::mirror::disk::Room::spare_for_discards(1_000 - used, 1_000);
+    assert_eq!([0, 845, 850, 890].map(spare), [840, 845, 880, 890]);
+}
