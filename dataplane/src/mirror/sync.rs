@@ -403,7 +403,16 @@ impl Mirror {
         if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {
             return self.remove_records(t, out);
         }
-        if task.in_doubt == 0 && !task.installed && !task.last_repair && task.removals.is_empty() {
+        // A failed attempt may have copied a record with a stable version, which the coding would take for durable.
+        let was_unequal = self.coding.is_on
+            && self.is_upgraded()
+            && self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
+        if task.in_doubt == 0
+            && !task.installed
+            && !was_unequal
+            && !task.last_repair
+            && task.removals.is_empty()
+        {
             return self.equal(t, out);
         }
         if task.in_doubt & task.in_sync == 0 && task.passes == 1 && !task.has_records() {

@@ -53,6 +53,10 @@ impl Mirror {
             .filter(is_free)
             .filter(|_| is_same && !is_unsure && !is_early)
         else {
+            if is_early {
+                // A slow flush is no stall, so writes go on waiting for room.
+                self.coding.heat.visited_at = self.now;
+            }
             self.retry_visit(place, errand);
             return false;
         };
@@ -348,8 +352,9 @@ impl Mirror {
         }
         let replicas = visit.replicas;
         if is_batched && !self.flushes.has_round() {
-            // This spares the next visits their flushes.
+            // This spares the next visits their flushes. It stops short of the versions of running visits, so another follows.
             self.begin_round(out);
+            self.flushes.want_round(self.now);
         }
         for slot in slots(replicas) {
             let there = &self.chunks[c as usize].slots[usize::from(slot)];

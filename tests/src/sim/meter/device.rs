@@ -87,6 +87,9 @@ pub(super) struct Counts {
     pub(super) joined: u64,
 }
 
+/// The time, kind and offset of an I/O.
+type Start = (u64, Discriminant<Io>, u64);
+
 /// The device.
 #[derive(Debug)]
 pub struct Device {
@@ -97,8 +100,8 @@ pub struct Device {
     lanes: Vec<u64>,
     /// The ends of the runs of blocks that were written since the last flush.
     cached: Vec<u64>,
-    /// The time, kind and offset of an I/O that would join the last large one, and the length of their run.
-    open_run: Option<((u64, Discriminant<Io>, u64), u32)>,
+    /// An I/O that would join the last large one, and the length of their run.
+    open_run: Option<(Start, u32)>,
     /// The checksums of zeros.
     zero_crcs: [u32; 2],
     pub(super) counts: Counts,
