@@ -7,7 +7,7 @@
 //! while few zeroed slots are free, quickly while the disk has no requests, and otherwise slowly.
 //!
 //! A slot whose record is missing looks free, and may have the last copy of its data. So no step begins while a replica that was
-//! suspect or given up at the opening still is.
+//! suspect at the opening is suspect or given up.
 
 use crate::disk::Io;
 use crate::ids::EXTENT;
@@ -108,7 +108,7 @@ impl Store {
         eraser.pace = (!eraser.finish(&self.windows.slots)).then_some(Pace {
             recorded: eraser.zeroed,
             damaged: (0..chunks.len())
-                .filter(|&place| is_damaged(&chunks[place]))
+                .filter(|&place| is_damaged(&chunks[place]) && chunks[place].entry.suspect != 0)
                 .collect(),
             ..Pace::default()
         });
