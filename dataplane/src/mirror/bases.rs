@@ -5,14 +5,14 @@
 //! that may have lost it refuses. A refused read is tried again at each tick.
 
 use crate::config::{Base, SLOTS_MAX, SlotState};
-use crate::ids::{BLOCK, BlockMask, ChunkKey};
+use crate::ids::{BLOCK, BlockMask, ChunkKey, mask_runs};
 use crate::memory::Payload;
 use crate::planted::{self, Bug};
 use crate::replica::{ChunkRef, Reply, Request, Span, View};
 
 use super::chunk::{slots, slots_where};
 use super::edge_memory::{HEAD, TAIL};
-use super::piece::{Piece, Stage};
+use super::piece::{Found, Piece, Stage};
 use super::read::FAR;
 use super::requests::Purpose;
 use super::{Effect, Mirror, OpError};
@@ -131,28 +131,47 @@ impl Mirror {
             piece.extent,
             View::Base(base.epochs),
         );
-        let (edge, first, count, data) = self.next_of_base(p);
-        let span = Span {
-            chunk,
-            extent,
-            first,
-            count,
-        };
-        self.pieces[p].out += 1;
         self.last_read = (self.pieces[p].op, extent, disk);
-        let request = Request::Read {
-            span,
-            raw: false,
-            view,
-            data,
+        self.ask_beneath(p, slot, |mirror, purpose, (first, count, data)| {
+            let span = Span {
+                chunk,
+                extent,
+                first,
+                count,
+            };
+            let request = Request::Read {
+                span,
+                raw: false,
+                view,
+                data,
+            };
+            mirror.send(disk, incarnation, purpose, request, out);
+        });
+    }
+
+    /// Calls `ask` with the first block, the length and the memory of each run that a piece lacks, or of its next edge. The runs
+    /// are read side by side, and `base_reply` joins their replies into one.
+    pub(super) fn ask_beneath(
+        &mut self,
+        p: u32,
+        slot: u8,
+        mut ask: impl FnMut(&mut Self, Purpose, (u8, u8, Payload)),
+    ) {
+        let (edge, from, _, data) = self.next_of_base(p);
+        let asked = match edge {
+            0 if self.is_upgraded() => self.pieces[p].bad,
+            0 => self.missing_run(p),
+            _ => 1 << from,
         };
-        self.send(
-            disk,
-            incarnation,
-            Purpose::Base { piece: p, slot, edge },
-            request,
-            out,
-        );
+        self.pieces[p].found = Some(Found {
+            asked,
+            ..Found::default()
+        });
+        mask_runs(asked, |first, count| {
+            self.pieces[p].out += 1;
+            let data = data.advance(usize::from(first - from) * BLOCK);
+            ask(self, Purpose::Base { piece: p, slot, edge }, (first, count, data));
+        });
     }
 
     /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
@@ -187,13 +206,37 @@ impl Mirror {
         if piece.stage == Stage::Ended {
             return self.piece_released(p, out);
         }
-        let Some(Reply::Read {
-            holes,
-            absent,
-            bad,
-            lost,
-            ..
-        }) = reply
+        piece.found = match (piece.found, reply) {
+            (
+                Some(found),
+                Some(Reply::Read {
+                    holes,
+                    absent,
+                    bad,
+                    lost,
+                    ..
+                }),
+            ) => Some(Found {
+                asked: found.asked,
+                holes: found.holes | holes,
+                absent: found.absent | absent,
+                bad: found.bad | bad,
+                lost: found.lost | lost,
+            }),
+            _ => None,
+        };
+        if edge == 0 && piece.out > 0 {
+            return;
+        }
+        let Some(
+            found @ Found {
+                holes,
+                absent,
+                bad,
+                lost,
+                ..
+            },
+        ) = piece.found
         else {
             piece.refused |= 1 << slot;
             return self.recheck_piece(p, out);
@@ -202,7 +245,7 @@ impl Mirror {
         // What a column has lost, the others may still give.
         let lost = if piece.reads_columns() { 0 } else { lost };
         if edge == 0 {
-            self.read_reply(p, (holes, absent, bad, lost), out);
+            self.take_found(p, Found { lost, ..found }, out);
         } else if lost != 0 && self.seeks_in_stripes(p, edge.into()) {
             self.pieces[p].tried = 0;
             self.edge_reply(p, edge, (false, true, false), out);

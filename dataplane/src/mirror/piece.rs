@@ -45,6 +45,16 @@ pub(super) enum Stage {
     Ended,
 }
 
+/// What one replica or column says about the blocks that a piece has `asked` it for. The masks are those of `Reply::Read`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Found {
+    pub(super) asked: BlockMask,
+    pub(super) holes: BlockMask,
+    pub(super) absent: BlockMask,
+    pub(super) bad: BlockMask,
+    pub(super) lost: BlockMask,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
     /// The operation that it is a part of.
@@ -76,6 +86,8 @@ pub(super) struct Piece {
     pub(super) level: u8,
     /// The replicas of that base which have refused since the last tick.
     pub(super) refused: u8,
+    /// The replies so far to its reads above level 0. `None` if one was refused.
+    pub(super) found: Option<Found>,
     /// The decoder that reads for it.
     pub(super) decoder: Option<u8>,
     /// The base may have lifted the blocks since its replica was asked.
@@ -173,6 +185,7 @@ impl Default for Piece {
             absent: 0,
             level: 0,
             refused: 0,
+            found: None,
             decoder: None,
             is_outdated: false,
             has_failed: false,

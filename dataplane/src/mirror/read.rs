@@ -7,7 +7,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Span};
 
 use super::chunk::slots;
-use super::piece::{PieceKind, Stage};
+use super::piece::{Found, PieceKind, Stage};
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, OpError};
 
@@ -125,6 +125,8 @@ impl Mirror {
         best.map(|(_, slot)| slot)
     }
 
+    /// Handles the answer for the first run that a piece lacks.
+    #[inline]
     pub(super) fn read_reply(
         &mut self,
         p: u32,
@@ -133,6 +135,28 @@ impl Mirror {
     ) {
         let (holes, absent, bad, lost) = masks;
         let asked = self.missing_run(p);
+        self.take_found(
+            p,
+            Found {
+                asked,
+                holes,
+                absent,
+                bad,
+                lost,
+            },
+            out,
+        );
+    }
+
+    /// Asks for the blocks that a read still lacks after an answer, or ends it.
+    pub(super) fn take_found(&mut self, p: u32, found: Found, out: &mut Vec<Effect>) {
+        let Found {
+            asked,
+            holes,
+            absent,
+            bad,
+            lost,
+        } = found;
         let piece = &mut self.pieces[p];
         let bad = if planted::on(Bug::AnswerBadBlock) { 0 } else { bad };
         let holes = holes & asked & !absent;

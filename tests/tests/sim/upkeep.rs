@@ -1,7 +1,7 @@
 //! Limits what merges, discards, streams and coding cost, and checks that one discard frees its space. Time is virtual.
 
 use unibody_dataplane::mirror::Allowance;
-use unibody_dataplane::mirror::OpKind::{Discard, Write};
+use unibody_dataplane::mirror::OpKind::{Discard, Read, Write};
 use unibody_dataplane::pace::{FLOOR, UNPACED};
 use unibody_tests::sim::meter::{Kind, Load, Meter};
 
@@ -102,6 +102,16 @@ fn a_clone_keeps_its_zeros_only_above_the_data_of_its_base() {
     meter.stream(&[Write], 0..MIB);
     discard_between_backups(&mut meter);
     assert_eq!(meter.used_extents(), 2 * 10 * 16);
+}
+
+#[test]
+fn a_clone_reads_all_runs_of_its_base_side_by_side() {
+    let mut meter = meter(EXTENTS);
+    meter.stream(&[Write], 0..1);
+    meter.clone_volume();
+    meter.fragment();
+    let cost = meter.stream(&[Read], 0..1);
+    assert!(cost.reads == 256.0 && cost.longest == 2 * Kind::STEP, "{cost:?}");
 }
 
 #[test]

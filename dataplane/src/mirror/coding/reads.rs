@@ -91,12 +91,12 @@ impl Mirror {
                 .is_some_and(|group| self.is_avoided(p, group))
     }
 
-    /// Asks a whole column for so many of the blocks that a piece lacks.
+    /// Asks a whole column for a run of the blocks that a piece lacks.
     fn ask_column(
         &mut self,
         p: u32,
         (group, column): (Group, usize),
-        (count, data): (u8, Payload),
+        (first, count, data): (u8, u8, Payload),
         purpose: Purpose,
         out: &mut Vec<Effect>,
     ) {
@@ -108,10 +108,7 @@ impl Mirror {
             .columns_of(p)
             .whole(number)
             .expect("only whole columns are read");
-        let ((_, extent), (_, first, ..)) = (
-            group.scheme.locate(piece.chunk, piece.extent),
-            self.next_of_base(p),
-        );
+        let (_, extent) = group.scheme.locate(piece.chunk, piece.extent);
         let span = Span {
             chunk: home.chunk_ref(volume, number),
             extent,
@@ -153,19 +150,9 @@ impl Mirror {
         let (column, _) = group.scheme.locate(place.0, extent);
         let is_usable = !has_failed && !self.is_avoided(p, group);
         if is_usable && self.is_current(p, (group, column)) {
-            let (edge, _, count, data) = self.next_of_base(p);
-            self.pieces[p].out += 1;
-            return self.ask_column(
-                p,
-                (group, column),
-                (count, data),
-                Purpose::Base {
-                    piece: p,
-                    slot: 0,
-                    edge,
-                },
-                out,
-            );
+            return self.ask_beneath(p, 0, |mirror, purpose, run| {
+                mirror.ask_column(p, (group, column), run, purpose, out)
+            });
         }
         if has_failed && self.pieces[p].base().is_none() {
             self.repair_row(group, group.scheme.row(place.0, place.1));
@@ -235,7 +222,7 @@ impl Mirror {
             } else {
                 count
             };
-            self.ask_column(p, (group, column), (count, data), purpose, out);
+            self.ask_column(p, (group, column), (first, count, data), purpose, out);
         }
     }
 

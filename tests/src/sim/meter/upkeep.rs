@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use unibody_dataplane::ids::EXTENT;
+use unibody_dataplane::ids::{BLOCK, EXTENT};
 use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpKind};
 
 use super::{Cost, Load, Meter};
@@ -28,6 +28,14 @@ impl Meter {
         );
         self.settle();
         self.cost(count, latencies)
+    }
+
+    /// Overwrites every other block of the first MiB.
+    pub fn fragment(&mut self) {
+        let spacing = std::mem::replace(&mut self.spacing, 2 * BLOCK as u64);
+        let mut places = 0..MIB / self.spacing;
+        self.drive(Load::DEEP, |_| places.next());
+        self.spacing = spacing;
     }
 
     /// Discards a MiB, and replaces the owner before it can free that. The new one compares the replicas within ten seconds.
