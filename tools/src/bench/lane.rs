@@ -179,6 +179,17 @@ impl Stream {
         };
         (due <= now).then_some(due)
     }
+
+    /// Whether its rates allow no request until `then`.
+    pub(super) fn rests_until(&self, then: Instant) -> bool {
+        let kinds: &[Kind] = match self.load.work.pattern {
+            Pattern::Read => &[Kind::Read],
+            Pattern::Write => &[Kind::Write],
+            Pattern::Trim => &[Kind::Trim],
+            Pattern::Mixed => &[Kind::Read, Kind::Write],
+        };
+        kinds.iter().all(|&kind| self.due(kind, then).is_none())
+    }
 }
 
 /// What a lane does once its requests are answered.
@@ -367,5 +378,23 @@ impl Lane {
             began,
             is_checked: kind == Kind::Read && work.is_verified && !details.reads_blindly,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_rests_only_until_one_of_its_directions_is_due() {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let mut stream = Stream::new(&Load::default(), 1, now);
+        stream.load.work.pattern = Pattern::Read;
+        assert!(!stream.rests_until(now));
+        stream.load.details.rates[Kind::Read as usize] = 4096;
+        stream.next_due[Kind::Read as usize] += ms(1_000);
+        assert!(stream.rests_until(now + ms(999)) && !stream.rests_until(now + ms(1_000)));
+        stream.load.work.pattern = Pattern::Mixed;
+        assert!(!stream.rests_until(now));
     }
 }

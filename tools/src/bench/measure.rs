@@ -20,6 +20,8 @@ use crate::output::progress::Bar;
 const QUEUE_DEPTH_MAX: usize = 341;
 /// Pause between two rounds while no load makes requests.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
+/// The thread polls for so long before a request is due, because a late wake-up would count as latency.
+const AWAKE_BEFORE: Duration = Duration::from_millis(10);
 /// The clock is read once in so many rounds without an answer.
 const ROUNDS_PER_CLOCK: u32 = 16;
 /// The time of which the least and the most IOPS are reported.
@@ -288,7 +290,7 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
             let stream = &mut streams[lane.stream];
             if stream.phase == Phase::Running && !stream.is_over(now) {
                 while self::start(lane, stream, &mut queues, plan.stamp, now) {}
-                is_idle &= stream.load.work.rate == Some(0);
+                is_idle &= has_rate && stream.rests_until(now + AWAKE_BEFORE);
             }
         }
         for (number, queue) in queues
