@@ -13,7 +13,11 @@
 //! These floors are fixed. A large backlog has a higher one, which follows from its deadline: the regions that are due by it begin
 //! whatever the rate is, and [`DueTurns`] only limits how many run at a time.
 
+mod shares;
+
 use std::sync::atomic::{AtomicU64, Ordering};
+
+pub(crate) use shares::Shares;
 
 use crate::ids::VolumeIndex;
 use crate::mirror::Allowance;

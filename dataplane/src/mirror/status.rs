@@ -11,6 +11,11 @@ impl Mirror {
         self.tally.exchange(old, new);
     }
 
+    /// Whether work that needs an allowance is in progress, or was since [`Mirror::take_spent`].
+    pub fn is_copying(&self) -> bool {
+        self.sync_queue.paced > 0 || self.sync_queue.spent > 0
+    }
+
     /// A summary of the present state.
     pub fn status(&self) -> MirrorStatus {
         let (tally, coding) = (&self.tally, self.coding_status());

@@ -12,6 +12,7 @@ mod outdated;
 mod room;
 mod salvage;
 mod scene;
+mod shares;
 mod stamps;
 
 use scene::Scene;

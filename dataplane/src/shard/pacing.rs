@@ -1,30 +1,22 @@
-//! Feeds the reactor's [`Pacer`], and shares its allowance among the volumes that have something to copy.
-//!
-//! The most urgent volumes get it, and among equals the same ones until they are done. So few volumes hold memory for
-//! copies at a time. Only sweeps take turns. Regions that are due by a deadline need no allowance.
+//! Feeds the reactor's [`Pacer`], and passes its allowance on to the volumes. Regions that are due by a deadline need none.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::frontend::Kind;
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
-use crate::mirror::{Allowance, Backlog, SHORT_OF_SPACE};
-use crate::pace::{Counts, DueTurns, Pacer, Pressure, Tick, UNPACED};
+use crate::mirror::{Allowance, SHORT_OF_SPACE};
+use crate::pace::{Counts, DueTurns, Pacer, Pressure, Shares, Tick};
 
 use super::Shard;
-
-/// Volumes that sweep take turns of this length. A sweep may take days, or wait for a chunk that is unavailable.
-const SWEEP_TURN_MS: u64 = 10_000;
 
 pub(super) struct Pacing {
     pacer: Pacer,
     pub(super) pressure: Arc<Pressure>,
     /// Requests since the last tick.
     counts: Counts,
-    /// The volumes that had a backlog at the last tick, and those that got a part of the allowance.
-    waiting: Vec<(Backlog, VolumeIndex)>,
-    allowed: Vec<VolumeIndex>,
-    /// Those that had due regions, and whether any of them still has.
+    shares: Shares,
+    /// The volumes that had due regions, and whether any of them still has.
     due: Vec<VolumeIndex>,
     is_due_left: bool,
     turns: DueTurns,
@@ -36,8 +28,7 @@ impl Pacing {
             pacer: Pacer::default(),
             pressure,
             counts: Counts::default(),
-            waiting: Vec::with_capacity(VOLUMES_MAX),
-            allowed: Vec::with_capacity(crate::pace::TASKS_MAX.into()),
+            shares: Shares::new(),
             due: Vec::with_capacity(VOLUMES_MAX),
             is_due_left: false,
             turns: DueTurns::default(),
@@ -46,31 +37,8 @@ impl Pacing {
 
     /// Whether a volume waits for the next tick.
     pub(super) fn is_awaited(&self) -> bool {
-        !self.waiting.is_empty() || self.is_due_left
+        self.shares.has_backlog() || self.is_due_left
     }
-}
-
-/// The volumes that share so many tasks. The writes of `crowded` wait for room.
-fn choose(
-    waiting: &mut [(Backlog, VolumeIndex)],
-    tasks: usize,
-    now: u64,
-    crowded: Option<VolumeIndex>,
-) -> &[(Backlog, VolumeIndex)] {
-    let class = |backlog| match backlog {
-        Backlog::UrgentSweep => Backlog::Sweep,
-        other => other,
-    };
-    waiting.sort_unstable();
-    // A more urgent class shares with no other.
-    let first = waiting.first().map(|&(backlog, _)| class(backlog));
-    let count = waiting.partition_point(|&(backlog, _)| Some(class(backlog)) == first);
-    let equals = &mut waiting[..count];
-    if first == Some(Backlog::Sweep) {
-        let needy = equals.iter().position(|&(_, index)| Some(index) == crowded);
-        equals.rotate_left(needy.unwrap_or((now / SWEEP_TURN_MS) as usize % count));
-    }
-    &equals[..count.min(tasks)]
 }
 
 impl Shard {
@@ -98,65 +66,36 @@ impl Shard {
 
     /// Gives out the allowance until the next tick.
     pub(super) fn pace(&mut self) {
-        let mut waiting = std::mem::take(&mut self.pacing.waiting);
-        waiting.clear();
-        let (mut spent, mut spent_beside) = (0, 0);
-        let mut crowded = None;
+        let mut shares = std::mem::take(&mut self.pacing.shares);
+        shares.begin();
         // A volume that copies, or has something to copy, is awake.
         for &index in self.schedule.awake() {
             if let Some(volume) = self.volumes.get_mut(index) {
-                let is_last_copy = volume.mirror.backlog() == Some(Backlog::OneCopy);
-                match is_last_copy || self.pacing.allowed.contains(&index) {
-                    true => spent += volume.mirror.take_spent(),
-                    false => spent_beside += volume.mirror.take_spent(),
-                }
-                if let Some(backlog) = volume.mirror.backlog() {
-                    waiting.push((backlog, index));
-                    let waits = volume.mirror.waits_for_room() || volume.mirror.waits_for_coding();
-                    crowded = crowded.or(waits.then_some(index));
-                }
+                shares.note(index, &mut volume.mirror);
             }
-        }
-        let only_sweeps = waiting.iter().all(|(backlog, _)| *backlog == Backlog::Sweep);
-        // The due work of other volumes must not use up the rate of more urgent work.
-        if only_sweeps && crowded.is_none() {
-            spent += spent_beside;
         }
         let is_tight = self
             .local_disks
             .stores()
             .any(|(_, served)| served.store.fill() >= SHORT_OF_SPACE);
-        self.pacing.counts.tight = (is_tight || crowded.is_some()).into();
+        self.pacing.counts.tight = (is_tight || shares.is_crowded()).into();
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let tick = Tick {
             now: self.clock.now(),
             second: wall.as_secs() % 60,
             counts: std::mem::take(&mut self.pacing.counts),
-            spent,
-            has_backlog: !waiting.is_empty(),
-            only_sweeps,
+            spent: shares.spent(),
+            has_backlog: shares.has_backlog(),
+            only_sweeps: shares.only_sweeps(),
         };
         let all = self.pacing.pacer.tick(&self.pacing.pressure, tick);
-        let chosen = choose(&mut waiting, all.tasks.into(), tick.now, crowded);
-        while let Some(index) = self.pacing.allowed.pop() {
-            if !chosen.iter().any(|&(_, other)| other == index) {
-                self.with_mirror(index, |mirror, out| mirror.allow(Allowance::default(), out));
-            }
-        }
-        for &(backlog, index) in chosen {
-            let part = Allowance {
-                tasks: all.tasks / chosen.len() as u16,
-                bytes: all.bytes / chosen.len() as u64,
-            };
-            self.pacing.allowed.push(index);
-            self.with_mirror(index, |mirror, out| {
-                // Writes that wait for the coding are slow because of the pace, so a lower pace would not help them.
-                let is_unpaced =
-                    mirror.waits_for_coding() && matches!(backlog, Backlog::Sweep | Backlog::UrgentSweep);
-                mirror.allow(if is_unpaced { UNPACED } else { part }, out);
-            });
-        }
-        self.pacing.waiting = waiting;
+        shares.give(all, tick.now, |index, part| {
+            self.with_mirror(index, |mirror, out| mirror.allow(part, out));
+            self.volumes
+                .get(index)
+                .is_some_and(|volume| volume.mirror.is_copying())
+        });
+        self.pacing.shares = shares;
         self.catch_up(all);
     }
 
@@ -180,33 +119,5 @@ impl Shard {
             .filter_map(|&index| self.volumes.get(index))
             .any(|volume| volume.mirror.has_due_regions());
         self.pacing.due = due;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::mirror::Backlog::{Hashing, Rebuild, Sweep, UrgentSweep};
-
-    #[test]
-    fn sweeps_take_turns_behind_rebuilds_and_one_whose_writes_wait_comes_first() {
-        let chosen = |backlogs: &[Backlog], tasks, turn: u64, crowded: Option<u16>| {
-            let mut waiting: Vec<_> = backlogs.iter().copied().zip((0..).map(VolumeIndex)).collect();
-            let chosen = choose(
-                &mut waiting,
-                tasks,
-                turn * SWEEP_TURN_MS,
-                crowded.map(VolumeIndex),
-            );
-            chosen.iter().map(|(_, index)| index.0).collect::<Vec<_>>()
-        };
-        let sweeps = [Sweep, Hashing, UrgentSweep, Sweep];
-        assert_eq!(
-            [0, 1, 2, 3].map(|turn| chosen(&sweeps, 1, turn, None)),
-            [[2], [0], [3], [2]]
-        );
-        assert_eq!(chosen(&sweeps, 9, 0, Some(3)), [3, 2, 0]);
-        assert_eq!(chosen(&[Sweep, Rebuild, Rebuild], 9, 1, Some(0)), [1, 2]);
-        assert!(chosen(&[], 9, 1, None).is_empty());
     }
 }
