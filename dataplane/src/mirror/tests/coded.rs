@@ -9,7 +9,7 @@ use crate::columns::{Columns, Home, HomeState};
 use crate::config::{Base, Change};
 use crate::ids::{ChunkKey, LayerId, VolumeId};
 use crate::planted::{Bug, holds_without};
-use crate::replica::{ExtentImage, Reply};
+use crate::replica::{ExtentImage, Reply, Status};
 
 /// A group of 2+1 whose parity has this state.
 fn columns(parity: HomeState) -> Columns {
@@ -109,12 +109,9 @@ fn a_column_is_whole_when_it_is_durable() {
     holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
-/// A volume with stamps, 2.5 s after an unflushed write has hidden its stripe. No flush of one disk has ended since.
-fn rewritten(slow: u16) -> Scene {
-    let (mut scene, arena) = (
-        Scene::striped(Some(Scheme::TwoOne), HomeState::Whole),
-        Arena::new(1).unwrap(),
-    );
+/// A volume with stamps and one stripe.
+fn stamped() -> Scene {
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
     scene.mirror.limits.ripen_ms = 1_000;
     scene.config.stamp = crate::stamp::Stamp {
         config: scene.config.config + 1,
@@ -122,8 +119,12 @@ fn rewritten(slow: u16) -> Scene {
     };
     scene.follow();
     scene.play();
-    scene.flushes_lost.push(VolumeDisk(slow));
-    scene.submit(0, OpKind::Write, &arena);
+    scene
+}
+
+/// Hides the stripe by a write that is not flushed.
+fn hide_stripe(scene: &mut Scene, arena: &Arena) {
+    scene.submit(0, OpKind::Write, arena);
     scene.play();
     let key = scene.mirror.chunk_ref(0, 0).key;
     let image = ExtentImage {
@@ -132,8 +133,100 @@ fn rewritten(slow: u16) -> Scene {
     };
     let twins = (0..4).map(|n| ((n / 2, key, Version(1), n % 2), image));
     scene.records.as_mut().unwrap().0.extend(twins);
+}
+
+/// That volume, 2.5 s after such a write. No flush of one disk has ended since.
+fn rewritten(slow: u16) -> Scene {
+    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    scene.flushes_lost.push(VolumeDisk(slow));
+    hide_stripe(&mut scene, &arena);
     scene.pass(100, 2_500);
     scene
+}
+
+/// That volume at 2.5 s, half a second after such a write. Its visit waits for an allowance.
+fn unvisited(arena: &Arena) -> Scene {
+    let mut scene = stamped();
+    scene.mirror.allow(Allowance::default(), &mut scene.out);
+    scene.pass(100, 2_000);
+    hide_stripe(&mut scene, arena);
+    scene.pass(2_100, 2_500);
+    scene
+}
+
+/// Gives all unanswered requests this reply.
+fn answer_stuck(scene: &mut Scene, reply: impl Fn() -> Reply) {
+    assert!(!scene.stuck.is_empty());
+    for id in std::mem::take(&mut scene.stuck) {
+        scene.mirror.replied(id, reply(), &mut scene.out);
+    }
+    scene.play();
+}
+
+#[test]
+fn writes_to_full_disks_wait_for_a_slow_flush_of_stripes_but_not_for_an_allowance() {
+    for is_allowed in [true, false] {
+        let (mut scene, arena) = (rewritten(2), Arena::new(1).unwrap());
+        scene.mirror.limits.silent_ms = 100_000;
+        if !is_allowed {
+            scene.mirror.allow(Allowance::default(), &mut scene.out);
+        }
+        scene.pass(2_600, 12_000);
+        let room = Reply::Room {
+            free: 0,
+            slots: 1000,
+            records: [0; 3],
+        };
+        scene.mirror.room_reply(0, Some(room));
+        scene.submit(1, OpKind::Write, &arena);
+        assert_eq!(scene.mirror.waits_for_coding(), is_allowed);
+    }
+}
+
+#[test]
+fn a_write_that_the_round_of_a_visit_leaves_out_becomes_stable() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = unvisited(&arena);
+    // The guest writes elsewhere while the visit waits for the digest of the parity.
+    scene.digests_lost.push(VolumeDisk(2));
+    for allowance in [crate::pace::UNPACED, Allowance::default()] {
+        scene.mirror.allow(allowance, &mut scene.out);
+        scene.play();
+    }
+    let (first, far) = (scene.newest[0], 4 << 20);
+    scene.submit_at(1, OpKind::Write, far..far + BLOCK as u64, &arena);
+    scene.play();
+    scene.digests_lost.clear();
+    scene.reads_lost = vec![VolumeDisk(0), VolumeDisk(1)];
+    let mut extents = [ExtentDigest::default(); EXTENTS_PER_REGION];
+    extents[0].image = full();
+    answer_stuck(&mut scene, || Reply::Digest {
+        in_doubt: false,
+        given_up: false,
+        suspect: false,
+        extents: Box::new(extents),
+        others: Default::default(),
+    });
+    assert!((first..scene.newest[0]).contains(&scene.mirror.status().stable));
+    // The visit fails before its sink, which would ask for a round too.
+    scene.reads_lost.clear();
+    answer_stuck(&mut scene, || Reply::Refused(Status::Invalid));
+    scene.pass(2_600, 4_000);
+    assert!(scene.mirror.status().stable >= scene.newest[0]);
+}
+
+/// An attempt that has failed after its copy leaves just this: an unsettled region with equal, stable records.
+#[test]
+fn a_repeated_resync_flushes_although_it_has_nothing_to_copy() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = unvisited(&arena);
+    scene.pass(2_600, 4_000);
+    scene.flushes_lost.push(VolumeDisk(1));
+    scene.mirror.unsettle(0, 0);
+    scene.pass(4_100, 4_500);
+    assert_eq!(scene.mirror.unsettled, 1);
+    answer_stuck(&mut scene, || Reply::Done);
+    assert_eq!(scene.mirror.unsettled, 0);
 }
 
 #[test]
