@@ -329,3 +329,23 @@ fn the_data_of_a_missing_record_is_erased_only_when_its_replica_is_whole_again()
     rig.ask(header(1, 0), give_up(true));
     assert!(!has_data(&mut rig));
 }
+
+/// A rebuild copies the mark to a disk that has lost nothing.
+#[test]
+fn a_region_that_was_given_up_elsewhere_does_not_stop_the_erasing() {
+    let mut rig = served(lazily_formatted(SimDisk::new(140 * MIB)), 1);
+    let give_up = Request::GiveUp {
+        chunk: chunk(0, 1),
+        region: 0,
+        undo: false,
+    };
+    assert_eq!(rig.ask(header(1, 0), give_up), Reply::Done);
+    rig.close();
+    let mut rig = served(rig.disk, 2);
+    assert_eq!(rig.store.tables.chunks[0].entry.given_up, 1);
+    assert_ne!(rig.store.stats().unerased_bytes, 0);
+    rig.store.erase_in_background();
+    rig.tick(0);
+    rig.drain();
+    assert_eq!(rig.store.stats().unerased_bytes, 0);
+}
