@@ -5,17 +5,17 @@ use crate::store::codec::get_u32;
 
 const PIECE: usize = 128;
 
+pub(super) fn path(name: &str) -> String {
+    format!("{}/src/store/tests/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
 /// Writes what a disk has durably to a file beside the tests.
 pub(super) fn save(disk: &SimDisk, name: &str) {
     let pieces = (0u32..)
         .zip(disk.durable.chunks(PIECE))
         .filter(|(_, piece)| **piece != [0; PIECE]);
     let packed = Vec::from_iter(pieces.flat_map(|(n, piece)| [&n.to_le_bytes(), piece].concat()));
-    std::fs::write(
-        format!("{}/src/store/tests/{name}", env!("CARGO_MANIFEST_DIR")),
-        packed,
-    )
-    .unwrap();
+    std::fs::write(path(name), packed).unwrap();
 }
 
 pub(super) fn unpack(file: &[u8], size: usize) -> Vec<u8> {

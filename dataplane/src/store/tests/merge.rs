@@ -1,7 +1,8 @@
 //! Merges in place, and carried discards. `format-6.bin` has a disk that lost power when only its journal had a merge.
+//! `format-6-coding.bin` has the same with a change of epoch and a removal.
 
 use super::disk::*;
-use super::fixture::{save, unpack};
+use super::fixture::{path, save, unpack};
 use crate::checksum::Crc;
 use crate::ids::*;
 use crate::memory::Payload;
@@ -210,11 +211,11 @@ fn a_record_changes_its_epoch_in_its_slot_and_passes_no_other() {
     assert_eq!((slots, rig.store.windows.free()), ([tables::ABSENT, slot], free));
 }
 
-#[test]
-fn a_carried_removal_leaves_no_record_over_zeros() {
-    let removal = |_: &mut Rig| Request::Merge {
+/// Removes the newer record of an extent, with its data.
+fn removal(extent: u16) -> Request {
+    Request::Merge {
         chunk: chunk(0, 1),
-        extent: 0,
+        extent,
         epoch: EPOCH,
         older: EPOCH,
         image: ExtentImage {
@@ -223,9 +224,13 @@ fn a_carried_removal_leaves_no_record_over_zeros() {
         },
         write: 0,
         data: Payload::NONE,
-    };
+    }
+}
+
+#[test]
+fn a_carried_removal_leaves_no_record_over_zeros() {
     holds_without(Bug::VacatedKeepsData, || {
-        survives_crashes(removal, &[SHOWN, [1, 1, 1, 0]])
+        survives_crashes(|_| removal(0), &[SHOWN, [1, 1, 1, 0]])
     });
 }
 
@@ -300,5 +305,40 @@ fn a_disk_of_format_6_completes_its_merge() {
     let (mut rig, report) = Rig::open(SimDisk::holding(&bytes), 3);
     assert_eq!((bytes[8], report.extents, shown(&mut rig, 0)), (6, 1, SHOWN));
     rig.close();
+    assert!(is_clean(&mut rig.disk));
+}
+
+#[test]
+#[ignore = "made the fixture, which must never change"]
+fn make_the_coding_fixture() {
+    let mut rig = layered(BYTES, 2);
+    rig.close();
+    let mut rig = Rig::open(rig.disk, 2).0;
+    for request in [raising(&mut rig, Version(1)), removal(1), Request::Flush] {
+        assert_eq!(rig.ask(header(1, 11), request), Reply::Done);
+    }
+    save(&rig.disk, "format-6-coding.bin");
+}
+
+#[test]
+fn a_disk_of_format_6_completes_its_change_of_epoch_and_its_removal() {
+    let bytes = unpack(&std::fs::read(path("format-6-coding.bin")).unwrap(), BYTES);
+    let (mut rig, report) = Rig::open(SimDisk::holding(&bytes), 3);
+    assert!(!report.clean && report.damage.is_empty(), "{report:?}");
+    assert_eq!((bytes[8], report.extents), (6, 3));
+    for (extent, epochs, versions) in [
+        (0, [false, true, true], SHOWN),
+        (1, [true, false, false], [1, 1, 1, 0]),
+    ] {
+        let has_record = |epoch| rig.store.tables.chunks[0].slot_at(extent, epoch) != tables::ABSENT;
+        assert_eq!([Version::ZERO, Version(1), EPOCH].map(has_record), epochs);
+        assert_eq!(shown(&mut rig, extent), versions);
+    }
+    let mut removed = [0; BLOCK];
+    stamp(&mut removed, 0, 1, 3, 11);
+    let slots = rig.store.layout.block_at(0, 0) as usize;
+    let has_removed = |disk: &[u8]| disk[slots..].chunks(BLOCK).any(|block| block == removed);
+    rig.close();
+    assert!(has_removed(&bytes) && !has_removed(&rig.disk.durable));
     assert!(is_clean(&mut rig.disk));
 }
