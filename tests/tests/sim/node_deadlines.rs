@@ -9,7 +9,15 @@ use unibody_tests::sim::node;
 const DEADLINES: Simulator = Simulator {
     test: "node_deadlines",
     run: |seed, traces| {
-        let run = [node::run_seed, node::run_with_discards, node::run_coded][(seed % 3) as usize];
+        // Profiles and paces follow from the seed modulo 2, 3 and 5, so each of seven kinds meets all of them.
+        let run = match seed % 7 {
+            0 => node::run_seed,
+            1 => node::run_with_snapshots,
+            2 => node::run_with_discards,
+            3 => node::run_coded,
+            4 => node::run_coded_with_discards,
+            _ => node::run_full,
+        };
         run(WITH_DEADLINES + seed, traces)
     },
 };
@@ -17,9 +25,15 @@ const DEADLINES: Simulator = Simulator {
 #[test]
 fn seeds() {
     DEADLINES.all(
-        amount(0..36, 0..200),
+        amount(0..42, 0..210),
         20,
-        &["all snapshots swept", "extents shed"],
+        &[
+            "all snapshots swept",
+            "extents shed",
+            "full disks emptied",
+            "guest moved to a clone",
+            "operations out of space",
+        ],
     );
 }
 

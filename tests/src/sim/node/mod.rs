@@ -173,8 +173,20 @@ pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
 
 /// The same with many discards, whose records stay for a while, as in the product.
 pub fn run_with_discards(seed: u64, trace: bool) -> Run {
-    let mut profile = snapshots::profile(seed);
-    profile.keep_zeros_ms = [20, 200, 1_000, 5_000][seed as usize % 4];
+    run_discarding(snapshots::profile(seed), trace)
+}
+
+/// The same with coded volumes.
+pub fn run_coded_with_discards(seed: u64, trace: bool) -> Run {
+    let mut profiles = (super::common::profile::upgraded(seed)..)
+        .step_by(17)
+        .map(coded::profile);
+    let profile = profiles.find(|profile| profile.snapshots != 0);
+    run_discarding(profile.expect("some profiles should have snapshots"), trace)
+}
+
+fn run_discarding(mut profile: Profile, trace: bool) -> Run {
+    profile.keep_zeros_ms = [20, 200, 1_000, 5_000][profile.seed as usize % 4];
     profile.mix = (30, 10, 30);
     guarded(move || run(profile, trace))
 }
