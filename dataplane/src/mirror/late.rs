@@ -53,6 +53,7 @@ impl Mirror {
                     purpose,
                     Purpose::Flush { .. }
                         | Purpose::Stamp
+                        | Purpose::FlushStripes
                         | Purpose::Job { .. }
                         | Purpose::Home { .. }
                         | Purpose::Decode { .. }
