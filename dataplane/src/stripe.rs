@@ -76,8 +76,10 @@ pub struct Stripe<'a> {
     pub records: &'a [Vec<Record>],
     /// All views, with the cuts that may become snapshots.
     pub views: &'a [Epochs],
-    /// A base lies beneath, so zeros differ from absent blocks.
+    /// A base lies beneath, so only records that know all their blocks join a stripe.
     pub has_base: bool,
+    /// The extents in which no base has data, so that zeros read like absent blocks. Leaving one out is safe at any step.
+    pub holes: ColumnMask,
 }
 
 /// What is done next. The masks are extents of the stripe.
@@ -202,7 +204,7 @@ impl Stripe<'_> {
         });
         plan.step = if urge == Urge::Leave {
             self.lift(&plan, named & !hidden).unwrap_or_default()
-        } else if named != 0 && named & !zeroed == 0 && !self.has_base {
+        } else if named != 0 && named & !(zeroed & self.holes) == 0 {
             Step::Sink(0)
         } else if urge == Urge::Trim {
             (named == 0)
@@ -251,7 +253,7 @@ impl Stripe<'_> {
             let is_needless = |Record { image, .. }: &Record| match is_filled {
                 _ if image.known() == 0 => true,
                 true => hidden >> extent & 1 != 0 && image.version < plan.version,
-                false => image.valid | image.lost == 0 && !self.has_base,
+                false => image.valid | image.lost == 0 && self.holes >> extent & 1 != 0,
             };
             let record = match is_filled {
                 true => plan.twins[extent],
@@ -277,7 +279,7 @@ impl Stripe<'_> {
     ) -> Option<ColumnMask> {
         let images = || plan.twins.iter().flatten().map(|twin| twin.image);
         let mut next = those(self.scheme.data_mask(), |extent| match plan.twins[extent] {
-            Some(twin) => twin.image.zero != BlockMask::MAX || self.has_base,
+            Some(twin) => twin.image.zero != BlockMask::MAX || self.holes >> extent & 1 == 0,
             None => named >> extent & 1 != 0,
         });
         if next.count_ones() == 1 {

@@ -78,7 +78,7 @@ pub(super) enum Purpose {
         chunk: u32,
     },
     Room,
-    /// Looks for data in the base with this index (`base_holes`).
+    /// Looks for data in a base, for the probe with this index (`base_holes`).
     Probe {
         base: u8,
     },

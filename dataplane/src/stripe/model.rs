@@ -106,6 +106,8 @@ enum Act {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     has_base: bool,
+    /// The extents in which the base has data.
+    base_data: ColumnMask,
     /// Newest first.
     mirror: [Vec<Upper>; 2],
     columns: [Option<Part>; 3],
@@ -139,12 +141,18 @@ impl State {
         }
     }
 
-    fn on_base() -> Self {
-        State {
+    fn on_base(base_data: ColumnMask) -> Self {
+        let mut state = State {
             has_base: true,
-            expected: vec![[[Base; 2]; 2]],
+            base_data,
             ..State::default()
-        }
+        };
+        state.expected = vec![[0, 1].map(|e| [state.beneath(e); 2])];
+        state
+    }
+
+    fn beneath(&self, e: usize) -> Half {
+        if self.base_data >> e & 1 != 0 { Base } else { Zero }
     }
 
     fn history(&self) -> History {
@@ -291,7 +299,7 @@ impl State {
                 version => Some(self.decode(others, version, e)?),
             },
         };
-        Some(part.map_or(if self.has_base { Base } else { Zero }, |part| part.extents[e][h]))
+        Some(part.map_or(self.beneath(e), |part| part.extents[e][h]))
     }
 
     fn check_reads(&self, views: &[Epochs]) -> Result<(), &'static str> {
@@ -351,7 +359,7 @@ impl State {
         members(SCHEME.mask()).filter_map(write).collect()
     }
 
-    fn plans(&self, views: &[Epochs]) -> [Plan; URGES.len()] {
+    fn plans(&self, views: &[Epochs], holes: ColumnMask) -> [Plan; URGES.len()] {
         let part = |column: usize| Some((column, self.columns[column]?.record()));
         let stripe = Stripe {
             scheme: SCHEME,
@@ -359,6 +367,7 @@ impl State {
             records: &[0, 1].map(|e| self.mirror[e].iter().map(Upper::record).collect()),
             views,
             has_base: self.has_base,
+            holes,
         };
         URGES.map(|urge| stripe.plan(urge))
     }
@@ -426,7 +435,7 @@ impl State {
                     }]
                 )
             };
-            let is_held = self.has_base || views.len() > 1;
+            let is_held = self.base_data != 0 || views.len() > 1;
             return ensure(
                 is_held || !self.mirror.iter().all(is_trimmed),
                 "a trim frees nothing",
@@ -436,12 +445,12 @@ impl State {
         ensure(self.columns == [stripe; 3], "a stripe stays torn")?;
         let Some(stripe) = stripe else {
             let oldest = [0, 1].map(|e| self.mirror[e].last());
-            let is_needed = |upper: &&Upper| match self.has_base {
-                true => upper.halves != [Absent; 2],
-                false => upper.bytes() != [Zero; 2],
+            let is_needed = |e: usize, upper: &Upper| match self.beneath(e) {
+                Base => upper.halves != [Absent; 2],
+                _ => upper.bytes() != [Zero; 2],
             };
             ensure(
-                oldest.iter().flatten().all(is_needed),
+                (0..2usize).all(|e| oldest[e].is_none_or(|upper| is_needed(e, upper))),
                 "zeros stay that hide nothing",
             )?;
             let can_join = |upper: &Upper| {
@@ -459,7 +468,10 @@ impl State {
         };
         ensure(twins.clone().all(is_news), "a record is left to shed")?;
         let halves = Vec::from_iter(twins.flat_map(|twin| twin.halves).filter(|half| *half != Absent));
-        ensure(self.has_base || halves != [Zero; 4], "a trimmed stripe stays")?;
+        ensure(
+            self.base_data != 0 || halves != [Zero; 4],
+            "a trimmed stripe stays",
+        )?;
         let allowed = match urge {
             Urge::Eager => 0,
             Urge::Cold => 1,
@@ -519,7 +531,15 @@ impl Search {
         if swept.is_some() {
             return Ok(());
         }
-        let plans = state.plans(&views);
+        let holes = SCHEME.data_mask() & !state.base_data;
+        if state.has_base && holes != 0 {
+            // Any owner may take the holes for data.
+            for (urge, plan) in URGES.into_iter().zip(state.plans(&views, 0)) {
+                let writes = state.carry_out(&plan).ok_or("a plan cannot be carried out")?;
+                self.write(n, writes, Cause::Visit(urge, plan.step));
+            }
+        }
+        let plans = state.plans(&views, holes);
         for (u, (urge, plan)) in URGES.into_iter().zip(plans).enumerate() {
             if plan.step == Step::Stay && urge == Urge::Leave {
                 let columns = [None; 3];
@@ -625,8 +645,13 @@ fn a_new_volume_is_coded_safely() {
 
 #[test]
 fn a_clone_is_coded_safely() {
-    holds(vec![State::on_base()], ALSO_HALVES, 4);
-    holds(vec![State::on_base()], WHOLE_EXTENTS, 5);
+    holds(vec![State::on_base(0b11)], ALSO_HALVES, 4);
+    holds(vec![State::on_base(0b11)], WHOLE_EXTENTS, 5);
+}
+
+#[test]
+fn a_clone_is_trimmed_safely_where_its_base_has_no_data() {
+    holds(vec![State::on_base(0), State::on_base(0b10)], ALSO_HALVES, 4);
 }
 
 #[cfg(feature = "planted")]

@@ -122,6 +122,80 @@ fn one_trim_frees_the_stripes_of_a_snapshot_when_that_is_deleted() {
 }
 
 #[test]
+fn one_trim_frees_the_stripes_of_a_clone_where_its_base_has_no_data() {
+    trim_a_clone("", 2 * 65);
+}
+
+#[test]
+fn one_trim_frees_the_stripes_of_a_clone_of_a_coded_base() {
+    trim_a_clone(" --code 2+1 --cold-after 1", 3 * 32 + 2);
+}
+
+/// The base has these flags and 65 extents of data, which take so many slots.
+fn trim_a_clone(flags: &str, slots: u64) {
+    const EXTENT: usize = 64 << 10;
+    let connect = |socket: &str| Client::connect(socket.as_ref(), 1, EXTENT).unwrap();
+    let paint = |socket: &str, extents: u64, byte: u8| {
+        let mut client = connect(socket);
+        client.memory(0, EXTENT).fill(byte);
+        for extent in 0..extents {
+            client.write(extent << 16, 0, EXTENT, 0);
+            client.finish(1).unwrap();
+        }
+    };
+    let wait_stripes = |scene: &Scene, stripes: u64| {
+        scene.node.wait(&format!("{stripes} stripes are left"), |status| {
+            is_coded(status, "w", 4) && taken(status).iter().sum::<u64>() == (slots + 3 * stripes) << 16
+        });
+    };
+    let mut scene = Scene::new(&["ssd"; 3]);
+    // The base's data ends in the middle of the 33rd stripe.
+    let base = scene.make(&format!("volume create v --size 128M --stripe-unit 1M{flags}"));
+    paint(&base, 65, 1);
+    scene.node.wait("the base is at rest", |status| {
+        taken(status).iter().sum::<u64>() == slots << 16
+    });
+    scene.run("snapshot take v old");
+    scene.run("volume clone v w --snapshot old");
+    let socket = scene.make("volume attach w");
+    scene.run("volume set w --code 2+1 --cold-after 1");
+    paint(&socket, 256, 2);
+    wait_stripes(&scene, 128);
+
+    // The zeros of these two stripes hide data, so they have to stay.
+    let mut client = connect(&socket);
+    client.zero(62 << 16, 4 << 16, 0);
+    client.finish(1).unwrap();
+    client.discard(0, 8 << 20, 0);
+    client.finish(1).unwrap();
+    wait_stripes(&scene, 33 + 64);
+
+    scene.run("snapshot take w monday");
+    client.discard(8 << 20, 8 << 20, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    scene.run("snapshot take w tuesday");
+    // The next owner has to ask the base again.
+    assert_eq!(scene.node.terminate(), Some(0));
+    let specs = [0, 1, 2].map(|n: usize| format!("{},class=ssd", scene.disks[n]));
+    scene.node = serve(&scene.place, &specs.each_ref().map(String::as_str), &[]);
+    scene.wait_coded("w", 0);
+    scene.run("snapshot delete w monday");
+    wait_stripes(&scene, 33);
+
+    let mut client = connect(&socket);
+    for extent in 0..256u64 {
+        client.read(extent << 16, 0, EXTENT, 0);
+        client.finish(1).unwrap();
+        let expected: u8 = if extent < 62 { 2 } else { 0 };
+        let is_right = client.memory(0, EXTENT).iter().all(|&byte| byte == expected);
+        assert!(is_right, "extent {extent}");
+    }
+    drop(client);
+    scene.end();
+}
+
+#[test]
 fn a_read_is_one_device_read_and_trims_and_deletions_free_stripes() {
     let scene = Scene::new(&["ssd"; 3]);
     let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");

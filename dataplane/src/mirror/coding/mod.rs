@@ -104,6 +104,7 @@ impl Mirror {
             self.choose_leaving();
             self.watch_jobs();
             self.watch_batches(out);
+            self.watch_probes(out);
         }
     }
 
@@ -219,7 +220,8 @@ impl Mirror {
             true => (coding
                 .heat
                 .due_ms(self.config.code.cold_ms.min(self.limits.cold_ms)))
-            .min(coding.groups.compares.due_ms(self.row_share())),
+            .min(coding.groups.compares.due_ms(self.row_share()))
+            .min(self.base_holes.due()),
         }
     }
 

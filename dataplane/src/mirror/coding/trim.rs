@@ -5,11 +5,12 @@
 //!   [`Reserve`](crate::store::Reserve), and only for stripes that are discarded completely: the others would need room for a rewrite.
 //! * In a chunk that cannot be coded now, sweeps free the zeros of rows without stripes, and visits with [`Urge::Trim`] the others.
 //!   These need all whole columns, since one that is away would bring its part of a stripe back.
+//! * A clone hides a stripe only where its bases have no data. Elsewhere the zeros would have to stay, and take more space than it.
 
 use super::group::Progress;
-use crate::code::{Group, members};
+use crate::code::{ColumnMask, Group, Scheme, members, those};
 use crate::config::Change;
-use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, REGIONS_PER_CHUNK, Version};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::mirror::chunk::slots;
 use crate::mirror::piece::{PieceKind, Stage};
 use crate::mirror::requests::{Pending, Purpose};
@@ -71,7 +72,16 @@ impl Mirror {
     /// Decides about the discard of a whole extent in a row with stripes.
     pub(super) fn plan_trim(&mut self, p: u32, group: Group, out: &mut Vec<Effect>) -> Trim {
         let (c, region) = self.pieces[p].place();
-        if self.has_base_at(c) {
+        let (extent, k) = (self.pieces[p].extent, group.scheme.data() as u16);
+        let (first, mut waits) = (extent / k * k, false);
+        for other in first..first + k {
+            waits |= self.probe_for_discard((c, other), out);
+        }
+        if waits {
+            return Trim::AwaitDisks;
+        }
+        let holes = self.holes_beneath((c, first), group.scheme);
+        if holes >> (extent - first) & 1 == 0 {
             return Trim::Skip;
         }
         if !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() {
@@ -103,6 +113,7 @@ impl Mirror {
             return Trim::Paced;
         }
         match self.freeable(c) {
+            _ if holes != group.scheme.data_mask() => Trim::Skip,
             _ if self.epoch != Version(1) || !self.discards_stripe(p, group) => Trim::Skip,
             None if rooms().any(|room| room.is_short()) => match self.is_freeable_soon(group) {
                 true => Trim::AwaitDisks,
@@ -117,6 +128,38 @@ impl Mirror {
             _ if self.now < self.coding.frees_until => Trim::AwaitRoom,
             _ => Trim::Skip,
         }
+    }
+
+    /// The extents of the stripe that begins here in which no base has data, as far as that is known.
+    pub(super) fn holes_beneath(&self, (c, first): (u32, u16), scheme: Scheme) -> ColumnMask {
+        those(scheme.data_mask(), |n| {
+            self.is_hole((c, first + n as u16)) == Some(true)
+        })
+    }
+
+    /// Whether a visit has to leave its present stripe until the bases have answered. It might code zeros that hide nothing, and
+    /// those would count as data from then on.
+    pub(super) fn awaits_bases(&mut self, j: usize, out: &mut Vec<Effect>) -> bool {
+        let mut waits = false;
+        for n in members(self.coding.jobs[j].group.scheme.data_mask()) {
+            let (extent, visit) = (self.extent_above(j, n), self.coding.jobs[j].visit());
+            let (c, records) = (
+                visit.place.0,
+                &visit.records[usize::from(extent) % EXTENTS_PER_REGION],
+            );
+            let has_zeros = records
+                .iter()
+                .any(|record| record.image.valid | record.image.lost == 0);
+            if has_zeros && visit.errand.urge != Urge::Leave {
+                waits |= self.probe_in_background((c, extent), out).is_none();
+            }
+        }
+        waits
+    }
+
+    /// Has a region visited whose zeros have turned out to hide no base.
+    pub(in crate::mirror) fn tidy_soon(&mut self, place: (u32, u8)) {
+        self.coding.heat.suggest(self.now, place, Urge::Tidy);
     }
 
     /// Whether stripes have lately been discarded on disks that are short of space.

@@ -165,7 +165,7 @@ impl Mirror {
     }
 
     /// The index in its chunk of an extent of the present stripe.
-    fn extent_above(&self, j: usize, extent: usize) -> u16 {
+    pub(super) fn extent_above(&self, j: usize, extent: usize) -> u16 {
         let job = &self.coding.jobs[j];
         (job.extent() * job.group.scheme.data() as u16 + extent as u16) % crate::ids::EXTENTS_PER_CHUNK as u16
     }
@@ -217,6 +217,7 @@ impl Mirror {
             records: &visit.records[first..],
             views: &views,
             has_base,
+            holes: self.holes_beneath((visit.place.0, self.extent_above(j, 0)), scheme),
         }
         .plan(visit.errand.urge);
         if is_leaving && plan.step == Step::Stay {
@@ -272,6 +273,7 @@ impl Mirror {
 
     /// Plans the present stripe, and reads the twins that its step needs from one of these replicas.
     fn plan_stripe(&mut self, j: usize, sources: u8, out: &mut Vec<Effect>) {
+        let waits = self.awaits_bases(j, out);
         let plan = self.next_plan(j);
         let (group, c) = (self.coding.jobs[j].group, self.coding.jobs[j].visit().place.0);
         let has_room = match plan.step {
@@ -299,8 +301,9 @@ impl Mirror {
             .ripe
             .is_some_and(|ripe| ripe.turn == turn && plan.version <= ripe.version);
         match plan.step {
-            Step::Stay => {}
             Step::Mend => self.coding.jobs[j].surprised |= self.await_repair(j),
+            _ if waits => (visit.is_postponed, visit.plans[n].step) = (true, Step::Stay),
+            Step::Stay => {}
             _ if !has_room => {
                 (visit.is_postponed, visit.lacks_room, visit.plans[n].step) = (true, true, Step::Stay)
             }

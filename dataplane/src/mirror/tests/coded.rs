@@ -348,3 +348,120 @@ fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
         scene.done.is_empty() && scene.stuck.len() == 2
     });
 }
+
+impl Scene {
+    /// A clone with stamps, whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
+    fn trimmed_clone() -> (Scene, Base) {
+        let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+        let base = scene.add_coded_base();
+        scene.config.stamp = crate::stamp::Stamp {
+            config: scene.config.config + 1,
+            digest: 7,
+        };
+        scene.follow();
+        scene.play();
+        let key = scene.mirror.chunk_ref(0, 0).key;
+        let zeros = ExtentImage {
+            version: Version(0x20),
+            zero: !0,
+            ..ExtentImage::default()
+        };
+        let twins = (0..4).map(|n| ((n / 2, key, Version(1), n % 2), zeros));
+        scene.records.as_mut().unwrap().0.extend(twins);
+        (scene, base)
+    }
+
+    /// Gives the first extent of a replica or column data.
+    fn fill_first(&mut self, disk: u16, key: ChunkKey) {
+        let records = self.records.as_mut().unwrap();
+        records.0.insert((disk, key, Version::ZERO, 0), full());
+    }
+
+    fn has_own_stripe(&self) -> bool {
+        let mut records = self.records.as_ref().unwrap().0.iter();
+        records.any(|(at, image)| at.1.volume == VolumeId(1) && is_column(at.1.layer) && image.valid != 0)
+    }
+}
+
+#[test]
+fn a_trimmed_stripe_stays_if_any_column_of_the_base_knows_of_data() {
+    for column in [None, Some(0u32), Some(1), Some(2)] {
+        let (mut scene, base) = Scene::trimmed_clone();
+        if let Some(n) = column {
+            scene.fill_first(n as u16, base.columns.whole(n).unwrap().chunk_ref(base.id, n).key);
+        }
+        scene.pass(100, 3_000);
+        assert_eq!(scene.has_own_stripe(), column.is_some(), "{column:?}");
+    }
+}
+
+#[test]
+fn a_hole_in_a_coded_base_needs_k_columns() {
+    for (whole, stays) in [(2usize, false), (1, true)] {
+        let (mut scene, mut base) = Scene::trimmed_clone();
+        let mut homes: Vec<_> = base.columns.iter().map(<[_]>::to_vec).collect();
+        homes[whole..].fill(Vec::new());
+        base.columns = homes.into_iter().collect();
+        scene.mirror.set_bases(vec![base], &mut scene.out);
+        scene.pass(100, 3_000);
+        assert_eq!(scene.has_own_stripe(), stays, "{whole} columns");
+    }
+}
+
+#[test]
+fn zeros_are_not_coded_while_a_read_of_the_base_hangs() {
+    let (mut scene, _) = Scene::trimmed_clone();
+    scene.base_reads_lost.push(VolumeDisk(2));
+    scene.pass(100, 1_500);
+    assert!(scene.has_own_stripe());
+    scene.base_reads_lost.clear();
+    scene.pass(1_600, 4_000);
+    assert!(!scene.has_own_stripe());
+    assert_eq!(scene.mirror.status().coding.stripes_written, 0);
+}
+
+#[test]
+fn a_base_that_was_lifted_before_its_answer_shows_no_hole() {
+    let (mut scene, mut base) = Scene::trimmed_clone();
+    scene.base_reads_lost.push(VolumeDisk(0));
+    scene.pass(100, 1_000);
+    scene.base_reads_lost.clear();
+    let key = ChunkKey {
+        volume: base.id,
+        layer: base.layer,
+        chunk: 0,
+    };
+    scene.fill_first(0, key);
+    (base.config, base.columns) = (2, Columns::default());
+    scene.mirror.set_bases(vec![base], &mut scene.out);
+    let absent = Reply::Read {
+        holes: !0,
+        absent: !0,
+        bad: 0,
+        lost: 0,
+        crcs: [0; 16],
+        crc_u: 0,
+        stripe: Version::ZERO,
+    };
+    scene.mirror.replied(scene.stuck[0], absent, &mut scene.out);
+    scene.pass(1_100, 3_000);
+    assert_eq!(
+        [0, 1].map(|e| scene.mirror.is_hole((0, e))),
+        [Some(false), Some(true)]
+    );
+    assert!(scene.has_own_stripe());
+}
+
+#[test]
+fn discards_wait_only_once_for_bases_that_cannot_be_asked() {
+    let ((mut scene, _), arena) = (Scene::trimmed_clone(), Arena::new(1).unwrap());
+    scene.mirror.set_bases(Vec::new(), &mut scene.out);
+    scene.pass(100, 1_000);
+    scene.submit_at(0, OpKind::Discard, 0..128 << 10, &arena);
+    scene.pass(1_100, 4_500);
+    assert_eq!(scene.done, []);
+    scene.pass(4_600, 5_500);
+    scene.submit_at(1, OpKind::Discard, 0..128 << 10, &arena);
+    scene.play();
+    assert_eq!(scene.done, [0, 1].map(|op| (OpId(op), Ok(()), true)));
+}
