@@ -263,7 +263,7 @@ impl Stats {
     }
 
     /// Whether a fault or rare event has happened.
-    fn saw(&self, event: &str) -> bool {
+    pub fn saw(&self, event: &str) -> bool {
         self.seen.get(event).is_some_and(|&n| n > 0)
     }
 }

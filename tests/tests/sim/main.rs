@@ -12,6 +12,7 @@ mod epochs_model;
 mod model;
 mod node;
 mod node_coded;
+mod node_coded_clones;
 mod node_deadlines;
 mod node_discards;
 mod node_full;

@@ -1,14 +1,16 @@
 //! Coded volumes on one node: an operator who changes codes, the placement of columns, and the checks at the end.
 
 use unibody_dataplane::code::is_column;
-use unibody_dataplane::replica::Request;
+use unibody_dataplane::ids::Version;
+use unibody_dataplane::mirror::OpKind;
+use unibody_dataplane::replica::{Cover, Request};
 use unibody_state::planner::{ObservedState, columns};
 use unibody_state::{Command, Disk};
 
 use super::{Profile, World, snapshots};
 use crate::sim::common::coded;
 use crate::sim::common::events::Timeline;
-use crate::sim::common::profile::Damage;
+use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
 use crate::sim::common::run::{Checked, note};
 
 /// The profile of a seed, with a code. Every other one also has snapshots and clones.
@@ -32,6 +34,17 @@ pub(super) fn profile(seed: u64) -> Profile {
         disk_loss: profile.disk_loss * 4,
         disconnect: profile.disconnect * 2,
         ..profile
+    }
+}
+
+/// One of the profiles with stamps and snapshots, and with many discards.
+pub(super) fn profile_of_clone(seed: u64) -> Profile {
+    let n = seed % UPGRADED;
+    let drawn = profile(STAMPED + n / 16 * 32 + 16 + n % 16);
+    Profile {
+        mix: (30, 10, 30),
+        snapshots: drawn.snapshots.min(240),
+        ..drawn
     }
 }
 
@@ -101,9 +114,31 @@ impl World {
         }
     }
 
+    /// Counts the requests by which a clone frees its stripes.
+    fn count_trim(&mut self, request: &Request) {
+        let is_clone = self.mirror.iter().any(|mirror| mirror.config().history.has_base);
+        match request {
+            _ if !is_clone => {}
+            Request::Zero {
+                cover: Cover::Base, ..
+            } if !self.is_zeroing() => self.count("discard hides a clone's stripe"),
+            Request::Install { chunk, image, .. }
+                if is_column(chunk.key.layer) && image.version == Version::ZERO =>
+            {
+                self.count("part of a clone's stripe removed")
+            }
+            _ => {}
+        }
+    }
+
+    fn is_zeroing(&self) -> bool {
+        (self.guest.ops.values()).any(|op| matches!(op.kind, OpKind::Zero { .. }))
+    }
+
     /// Aims faults at changes of stripes. Checks that no stripe is written while a column of its group is being built: the comparison
     /// after the build would repair that column so soon that hardly any read notices.
     pub(super) fn watch_coding(&mut self, request: &Request) -> Checked {
+        self.count_trim(request);
         match request {
             Request::Merge { .. } => {
                 self.count("merge in place");

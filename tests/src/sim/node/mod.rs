@@ -139,15 +139,15 @@ struct World {
 
 /// Runs a profile. If `trace` is true, prints the profile and every event.
 pub fn run(profile: Profile, trace: bool) -> Run {
-    run_with(profile, None, trace)
+    run_with(profile, |_| {}, trace)
 }
 
-fn run_with(profile: Profile, backups: Option<restored::Backups>, trace: bool) -> Run {
+fn run_with(profile: Profile, prepare: fn(&mut World), trace: bool) -> Run {
     if trace {
         println!("{profile:?}");
     }
     let mut world = World::new(profile, trace);
-    world.backups = backups;
+    prepare(&mut world);
     let verdict = world.run();
     Run {
         verdict,
@@ -163,7 +163,13 @@ pub fn run_seed(seed: u64, trace: bool) -> Run {
 
 /// Runs a seed in which the control state is restored from backups.
 pub fn run_restored(seed: u64, trace: bool) -> Run {
-    guarded(move || run_with(restored::profile(seed), Some(Default::default()), trace))
+    guarded(move || {
+        run_with(
+            restored::profile(seed),
+            |world| world.backups = Some(Default::default()),
+            trace,
+        )
+    })
 }
 
 /// Runs a seed with snapshots, restores and clones.
@@ -194,6 +200,12 @@ fn run_discarding(mut profile: Profile, trace: bool) -> Run {
 /// Runs a seed with coded volumes. Their disks always have the newest format.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
     guarded(move || run(coded::profile(super::common::profile::upgraded(seed)), trace))
+}
+
+/// The same with many discards in a clone of the first snapshot, which has little data.
+pub fn run_coded_clone(seed: u64, trace: bool) -> Run {
+    let profile = coded::profile_of_clone(seed);
+    guarded(move || run_with(profile, |world| world.snapshots.clones_early = true, trace))
 }
 
 /// Runs a seed with disks that are too small: mostly with a code, else with snapshots or plain.

@@ -70,6 +70,8 @@ pub(super) struct Snapshots {
     /// By the number of the volume and the version.
     pub(super) views: BTreeMap<(u32, Version), View>,
     bases: Vec<Base>,
+    /// The first snapshot is cloned at once.
+    pub(super) clones_early: bool,
     /// The numbers and configurations of the bases that the guest's owner was told of.
     told: Vec<(u32, u32)>,
     names: u32,
@@ -244,7 +246,11 @@ impl World {
         // It is killed for that, and after a kill rot in all copies cannot be told from a torn write.
         let is_rare =
             self.random.one_in(1 + 200 / self.snapshots.pause) && self.profile.damage != Damage::Beyond;
+        let wants_clone = self.snapshots.clones_early
+            && self.snapshots.bases.is_empty()
+            && self.profile.damage != Damage::Beyond;
         match (self.random.below(12), chosen) {
+            (_, Some((_, version))) if wants_clone => self.go_to_clone(version),
             _ if self.snapshots.names >= TAKEN_MAX => Ok(()),
             (0..=4, _) if names.len() + self.snapshots.cuts.len() < SNAPSHOTS_MAX => self.take(),
             (5..=7, Some((_, version))) => self.delete(version),

@@ -1,0 +1,30 @@
+//! Runs the simulator of one node with many discards in a coded clone.
+
+use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::node;
+
+const CLONES: Simulator = Simulator {
+    test: "node_coded_clones",
+    run: node::run_coded_clone,
+};
+
+const TRIMS: &[&str] = &[
+    "discard hides a clone's stripe",
+    "part of a clone's stripe removed",
+];
+
+#[test]
+fn seeds() {
+    CLONES.all(amount(0..32, 0..128), 20, TRIMS);
+}
+
+#[test]
+fn the_first_seeds_trim_stripes() {
+    let mut runs = (0..32).map(|seed| node::run_coded_clone(seed, false));
+    assert!(runs.any(|run| TRIMS.iter().all(|what| run.stats.saw(what))));
+}
+
+#[test]
+fn replay() {
+    CLONES.replay();
+}
