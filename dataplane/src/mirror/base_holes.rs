@@ -294,7 +294,7 @@ impl Mirror {
                 view: View::Base(self.bases[probe.base].epochs),
                 data: memory.payload(n * BLOCKS_PER_EXTENT + usize::from(span.first)),
             };
-            let purpose = Purpose::Probe { base: n as u8 };
+            let purpose = Purpose::Probe { probe: n as u8 };
             self.send(d, span.chunk.incarnation, purpose, request, out);
         }
     }

@@ -80,7 +80,7 @@ pub(super) enum Purpose {
     Room,
     /// Looks for data in a base, for the probe with this index (`base_holes`).
     Probe {
-        base: u8,
+        probe: u8,
     },
 }
 

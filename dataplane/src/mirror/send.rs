@@ -194,7 +194,7 @@ impl Mirror {
                 self.decode_reply(decoder.into(), column.into(), reply, out)
             }
             Purpose::Map { chunk } => self.chunk_mapped(chunk, reply),
-            Purpose::Probe { base } => self.probe_reply(base.into(), reply, out),
+            Purpose::Probe { probe } => self.probe_reply(probe.into(), reply, out),
             Purpose::Room => self.room_reply(d, reply),
             Purpose::LateEdge { pair } => self.late_edge(pair, out),
             Purpose::Confirm { .. } => self.confirmed(pending, reply, out),

@@ -214,7 +214,7 @@ impl Mirror {
         let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk as usize].len();
         let can_free = match self.is_upgraded() && !self.has_columns(task.chunk) {
             true => is_whole || !history.has_clones,
-            false => !history.has_base && !history.has_clones,
+            false => (self.is_upgraded() || !history.has_base) && !history.has_clones,
         };
         if !can_free || task.given_up | task.in_doubt != 0 {
             return;
