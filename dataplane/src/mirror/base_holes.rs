@@ -214,6 +214,10 @@ impl Mirror {
             is_urgent,
             ..Probe::default()
         };
+        if !self.has_base_at(extent.0) {
+            // It was queued before the size of the base was known.
+            return self.answer_probe(n, true);
+        }
         self.probe_replica(n, 0, out);
     }
 

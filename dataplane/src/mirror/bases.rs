@@ -36,7 +36,7 @@ impl Mirror {
             .chain(&self.bases)
             .any(|base| !base.columns.is_empty())
             && !planted::on(Bug::CloneGoesOn);
-        if bases.iter().any(|base| base.salvage.is_some()) {
+        if bases.iter().chain(&self.bases).any(|base| base.salvage.is_some()) {
             self.base_holes.forget();
         }
         let old = std::mem::replace(&mut self.bases, bases);

@@ -62,6 +62,10 @@ impl Mirror {
     }
 
     pub(super) fn retry_crowded(&mut self) {
+        if self.coding.is_on && self.config.history.has_base && self.is_upgraded() {
+            // Only the first discards find room for their probes, so those that have waited longest go first.
+            self.crowded.reverse();
+        }
         while let Some((c, region)) = self.crowded.pop() {
             self.load(c);
             self.recheck_region(c, region);

@@ -11,9 +11,12 @@ impl Mirror {
         self.tally.exchange(old, new);
     }
 
-    /// Whether work that needs an allowance is in progress, or was since [`Mirror::take_spent`].
+    /// Whether work that needs an allowance is in progress, was since [`Mirror::take_spent`], or waits for a free task.
     pub fn is_copying(&self) -> bool {
-        self.sync_queue.paced > 0 || self.sync_queue.spent > 0
+        let queue = &self.sync_queue;
+        // In a large volume, each tick gives all tasks to comparisons just before the allowance comes.
+        let busy = self.tasks.iter().filter(|task| task.works()).count();
+        queue.paced > 0 || queue.spent > 0 || busy >= usize::from(self.limits.sync.max(queue.allowance.tasks))
     }
 
     /// A summary of the present state.

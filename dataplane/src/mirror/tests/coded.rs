@@ -453,6 +453,18 @@ fn a_base_that_was_lifted_before_its_answer_shows_no_hole() {
 }
 
 #[test]
+fn the_holes_of_a_base_are_found_once_its_salvage_has_ended() {
+    let (mut scene, mut base) = Scene::trimmed_clone();
+    for (salvage, is_hole) in [(Some(Arc::default()), false), (None, true)] {
+        base.salvage = salvage;
+        scene.mirror.set_bases(vec![base.clone()], &mut scene.out);
+        scene.mirror.probe_in_background((0, 0), &mut scene.out);
+        scene.play();
+        assert_eq!(scene.mirror.is_hole((0, 0)), Some(is_hole));
+    }
+}
+
+#[test]
 fn discards_wait_only_once_for_bases_that_cannot_be_asked() {
     let ((mut scene, _), arena) = (Scene::trimmed_clone(), Arena::new(1).unwrap());
     scene.mirror.set_bases(Vec::new(), &mut scene.out);

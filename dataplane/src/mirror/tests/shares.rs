@@ -75,6 +75,18 @@ fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
 }
 
 #[test]
+fn a_sweep_keeps_its_share_while_comparisons_have_all_tasks() {
+    let mut scenes = [waiting(&[1, 2], Backlog::Sweep)];
+    let scene = &mut scenes[0];
+    scene.mirror.load(0);
+    (32..36).for_each(|region| scene.mirror.check_region((0, region)));
+    // As in a reactor, the allowance comes before any reply to the requests of the tick.
+    scene.mirror.tick(9_100, &mut scene.out);
+    tick(&mut Shares::new(), &mut scenes, 1);
+    assert_eq!(scenes[0].mirror.sweeps.len(), 63);
+}
+
+#[test]
 fn due_work_uses_up_no_rate_of_more_urgent_work() {
     use Backlog::{OneCopy, Rebuild, Sweep, UrgentSweep};
     for (backlogs, is_crowded, counted) in [
