@@ -221,8 +221,9 @@ impl Mirror {
         self.probe_replica(n, 0, out);
     }
 
-    /// Asks the first replica of a probe's base that can tell, from the index `from` on.
+    /// Asks the first replica of a probe's base that can tell, from the index `from` on. One at which this extent hangs comes last.
     fn probe_replica(&mut self, n: usize, from: usize, out: &mut Vec<Effect>) {
+        let others = self.base_holes.probes;
         let probe = &mut self.base_holes.probes[n];
         let (c, extent) = probe.extent;
         let Some(base) = self.bases.get(probe.base) else {
@@ -232,11 +233,16 @@ impl Mirror {
             return self.answer_probe(n, false);
         }
         let slots = base.chunks.get(c as usize).unwrap_or_default();
-        let usable = (from..slots.len()).find(|&i| {
+        let usable = (from..slots.len()).filter(|&i| {
             let disk = &self.disks[usize::from(self.disks.known(slots[i].disk))];
             slots[i].state == SlotState::InSync && !slots[i].lost && disk.sealed
         });
-        if let Some(i) = usable {
+        let hangs = |&i: &usize| {
+            others.iter().any(|other| {
+                other.out > 0 && (other.extent, other.base, other.replica) == (probe.extent, probe.base, i)
+            })
+        };
+        if let Some(i) = usable.min_by_key(hangs) {
             (probe.config, probe.replica, probe.poll) = (base.config, i, None);
             let key = ChunkKey {
                 volume: base.id,

@@ -184,6 +184,17 @@ fn writes_to_full_disks_wait_for_a_slow_flush_of_stripes_but_not_for_an_allowanc
 }
 
 #[test]
+fn a_disk_that_answers_reads_but_no_flush_of_stripes_is_given_up() {
+    let mut scene = rewritten(2);
+    for now in (3_000..40_000).step_by(1_000) {
+        scene.mirror.answered_directly(VolumeDisk(2), None);
+        scene.pass(now, now);
+        assert!(now > 30_000 || !scene.mirror.disks[2].abandoned);
+    }
+    assert!(scene.mirror.disks[2].abandoned);
+}
+
+#[test]
 fn a_write_that_the_round_of_a_visit_leaves_out_becomes_stable() {
     let arena = Arena::new(1).unwrap();
     let mut scene = unvisited(&arena);
