@@ -371,6 +371,7 @@ impl Scene {
         };
         scene.follow();
         scene.play();
+        scene.mirror.load(0);
         let key = scene.mirror.chunk_ref(0, 0).key;
         let zeros = ExtentImage {
             version: Version(0x20),

@@ -60,6 +60,8 @@ struct Base {
     name: String,
     mirror: Option<Mirror>,
     rests: Option<u64>,
+    /// As [`Snapshots::told`], for its own bases.
+    told: Vec<(u32, u32)>,
 }
 
 /// The state of the operator and of the checks.
@@ -209,6 +211,10 @@ impl World {
 
     /// Tells the guest's owner of its bases: with `now` at once, or else some time after they have changed.
     pub(super) fn tell_bases(&mut self, now: bool) -> Checked {
+        // Only with stamps does an owner without a guest read its bases.
+        if self.profile.is_stamped() {
+            (1..self.snapshots.bases.len()).try_for_each(|n| self.tell_base(n, now))?;
+        }
         let volume = &self.control.volumes[&self.name];
         let numbers = self.control.base_numbers(volume);
         if numbers.is_empty() || !now && (numbers == self.snapshots.told || !self.random.one_in(10)) {
@@ -217,6 +223,20 @@ impl World {
         self.snapshots.told = numbers;
         let bases = self.control.base_configs(volume);
         self.mirror(|mirror, out| mirror.set_bases(bases, out))
+    }
+
+    /// Tells the owner of a base of its own bases, if they have changed or it `is_new`.
+    fn tell_base(&mut self, n: usize, is_new: bool) -> Checked {
+        let base = &mut self.snapshots.bases[n];
+        let volume = &self.control.volumes[&base.name];
+        let told = std::mem::replace(&mut base.told, self.control.base_numbers(volume));
+        if told == base.told && !is_new {
+            return Ok(());
+        }
+        let bases = self.control.base_configs(volume);
+        self.as_base(n, |world| {
+            world.mirror(|mirror, out| mirror.set_bases(bases, out))
+        })
     }
 
     /// The operator's next request.
@@ -529,6 +549,7 @@ impl World {
             name: key,
             mirror: None,
             rests: None,
+            told: Vec::new(),
         });
         self.code_new_volume()
     }
