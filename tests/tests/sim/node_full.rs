@@ -41,7 +41,7 @@ fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     const FOUND: &[(Bug, u64, u64)] = &[
         (Bug::CodeFreezesData, 300, 30),
-        (Bug::TrimNeedsRedundancy, 300, 11),
+        (Bug::TrimNeedsRedundancy, 300, 18),
         (Bug::StableUntold, 300, 0),
     ];
     NODE.finds(FOUND, &[Bug::CODING, Bug::MIRROR]);
