@@ -80,6 +80,10 @@ impl Mirror {
             self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
             let picked = match Chore::ALL[self.due_turn] {
                 chore if !self.may_catch_up(chore) => None,
+                // Merges wait for a rebuild, so one that needs their space gives them its turn.
+                Chore::Rebuild if self.prefers_sweeps() || self.waits_for_room() => {
+                    self.pick_to_sweep().or_else(|| self.pick_rebuild())
+                }
                 Chore::Rebuild => self.pick_rebuild(),
                 Chore::Merge => self.pick_to_sweep(),
                 Chore::Code => self.pick_to_code(),

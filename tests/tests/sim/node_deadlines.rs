@@ -38,6 +38,18 @@ fn seeds() {
 }
 
 #[test]
+fn regressions() {
+    DEADLINES.regressions(&[
+        (
+            789,
+            "a rebuild without room and the merge that would make some waited for each other",
+        ),
+        (138, "the same in a coded volume"),
+        (495, "the same while writes waited for room"),
+    ]);
+}
+
+#[test]
 fn replay() {
     DEADLINES.replay();
 }
