@@ -14,6 +14,11 @@ impl Mirror {
         self.backlog().is_some_and(Backlog::is_rebuild)
     }
 
+    /// Whether a rebuild or a write needs the space that merges free. Otherwise merges wait for rebuilds.
+    fn needs_merges(&self) -> bool {
+        self.prefers_sweeps() || self.waits_for_room()
+    }
+
     pub(super) fn tick_deadlines(&mut self) {
         self.due_tasks = 0;
         if !self.has_deadlines() || self.phase != Phase::Serving {
@@ -23,7 +28,7 @@ impl Mirror {
         for chore in Chore::ALL {
             let ((regions, tasks), is_blocked) = match chore {
                 Chore::Rebuild => ((self.tally.unequal, self.tally.unequal), !is_rebuilding),
-                Chore::Merge => (self.sweeps.remaining(), is_rebuilding),
+                Chore::Merge => (self.sweeps.remaining(), is_rebuilding && !self.needs_merges()),
                 Chore::Code => ((0, 0), is_rebuilding || self.tally.degraded > 0),
                 Chore::Scrub => {
                     let regions = self.regions_to_scrub();
@@ -31,9 +36,11 @@ impl Mirror {
                 }
             };
             let coded = self.remaining_of_coding(chore);
+            // The repair of an outdated column is in no tally, but holds up the other chores too.
+            let least = u64::from(chore == Chore::Rebuild && is_rebuilding);
             let remaining = Remaining {
-                regions: regions + coded.regions,
-                tasks: tasks + coded.tasks,
+                regions: least.max(regions + coded.regions),
+                tasks: least.max(tasks + coded.tasks),
                 is_blocked: is_blocked || coded.is_blocked || self.tally.unavailable > 0,
             };
             self.deadlines[chore as usize].tick(self.now, remaining);
@@ -45,6 +52,7 @@ impl Mirror {
             && self.phase == Phase::Serving
             && match chore {
                 Chore::Rebuild => self.is_rebuilding(),
+                Chore::Merge if self.needs_merges() => self.backlog().is_some(),
                 Chore::Merge | Chore::Code => self.backlog().is_some_and(|backlog| !backlog.is_rebuild()),
                 Chore::Scrub => self.limits.scrub_ms > 0,
             }
@@ -80,10 +88,7 @@ impl Mirror {
             self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
             let picked = match Chore::ALL[self.due_turn] {
                 chore if !self.may_catch_up(chore) => None,
-                // Merges wait for a rebuild, so one that needs their space gives them its turn.
-                Chore::Rebuild if self.prefers_sweeps() || self.waits_for_room() => {
-                    self.pick_to_sweep().or_else(|| self.pick_rebuild())
-                }
+                Chore::Rebuild if self.needs_merges() => self.pick_to_sweep().or_else(|| self.pick_rebuild()),
                 Chore::Rebuild => self.pick_rebuild(),
                 Chore::Merge => self.pick_to_sweep(),
                 Chore::Code => self.pick_to_code(),

@@ -46,6 +46,11 @@ fn regressions() {
         ),
         (138, "the same in a coded volume"),
         (495, "the same while writes waited for room"),
+        (1_002_329, "the same with a rebuild that failed before it was due"),
+        (
+            3_001_319,
+            "the repair of an outdated column had no deadline, and stopped the others",
+        ),
     ]);
 }
 
