@@ -26,7 +26,7 @@ pub const PART_MIN: u32 = DEPTH_MIN * COST_BYTES;
 /// More than the requests of a volume ever need.
 const DEPTH_MAX: u32 = 1 << 15;
 /// Requests may take one and a half times as long as at the lowest depth, and so much more.
-const SLACK_US: u64 = 200;
+const SLACK_US: u64 = 300;
 /// A larger part ends with the slowest of its many pieces, which says little of queues. It may take 2.25 times as long.
 const WIDE_BYTES: u32 = 128 << 10;
 /// A quiet volume counts as in use for so long after its last request. Other nodes hear of it within a second.
