@@ -48,7 +48,9 @@ impl Mirror {
     }
 
     fn is_due(&self, chore: Chore) -> bool {
-        self.deadlines[chore as usize].is_due()
+        // A rebuilding replica without room also fails the merges of its chunk. These must follow at once, before the next attempt.
+        let is_needed = chore == Chore::Merge && self.needs_merges() && self.sweeps.is_waiting();
+        (is_needed || self.deadlines[chore as usize].is_due())
             && self.phase == Phase::Serving
             && match chore {
                 Chore::Rebuild => self.is_rebuilding(),
@@ -88,7 +90,6 @@ impl Mirror {
             self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
             let picked = match Chore::ALL[self.due_turn] {
                 chore if !self.may_catch_up(chore) => None,
-                Chore::Rebuild if self.needs_merges() => self.pick_to_sweep().or_else(|| self.pick_rebuild()),
                 Chore::Rebuild => self.pick_rebuild(),
                 Chore::Merge => self.pick_to_sweep(),
                 Chore::Code => self.pick_to_code(),
