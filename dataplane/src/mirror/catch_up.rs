@@ -15,7 +15,7 @@ impl Mirror {
     }
 
     /// Whether a rebuild or a write needs the space that merges free. Otherwise merges wait for rebuilds.
-    fn needs_merges(&self) -> bool {
+    pub(super) fn needs_merges(&self) -> bool {
         self.prefers_sweeps() || self.waits_for_room()
     }
 

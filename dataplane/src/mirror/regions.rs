@@ -13,7 +13,7 @@ use crate::ids::REGIONS_PER_CHUNK;
 
 use super::task::{PAUSE_MS, Work};
 use super::walk::split;
-use super::{Allowance, Backlog, Effect, Mirror, Phase};
+use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 
 /// Most regions of one chunk that are rebuilt at a time. Further tasks take other chunks, which are mostly on other disks.
 const CHUNK_TASKS: u32 = 4;
@@ -94,6 +94,7 @@ impl Mirror {
             || !self.sync_queue.chunks.is_empty()
             || self.compares.may_begin()
             || self.backlog().is_some() && self.sync_queue.is_allowed()
+            || self.needs_merges() && self.may_catch_up(Chore::Merge)
     }
 
     /// The most urgent work that waits for an allowance.
