@@ -20,7 +20,8 @@ impl Mirror {
     }
 
     pub(super) fn tick_deadlines(&mut self) {
-        self.due_tasks = 0;
+        // Volumes take turns at the grants, so needed merges keep one task in between.
+        self.due_tasks = self.due_tasks.min(self.needs_merges().into());
         if !self.has_deadlines() || self.phase != Phase::Serving {
             return;
         }
