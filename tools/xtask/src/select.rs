@@ -43,7 +43,6 @@ const SEEDS: &[&str] = &[
 /// What `--quick` runs if a path with this beginning has changed. The first row that fits counts.
 const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("README.md", &[&["unibody-tools::bin/unibody tests::"]]),
-    ("benches/results/", &[]),
     ("benches/", &[&["unibody-benches"]]),
     ("control/jobs/", &[COMMANDS, JOBS]),
     ("control/state/", &[&["unibody-state"], CONTROL, SEEDS, DRILLS]),
