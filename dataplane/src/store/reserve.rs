@@ -1,8 +1,8 @@
-//! The last free slots of a disk get no new data. Freeing a stripe takes slots before it returns any, and so does the mark of a lost
+//! The last free slots of a disk get no new data. Freeing a stripe takes slots before it returns any, and so does the repair or mark of a lost
 //! record. Without a reserve, neither would be possible on a full disk.
 
 use super::Store;
-use crate::ids::{BLOCKS_PER_EXTENT, Version};
+use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION, Version};
 use crate::replica::{Cover, Request};
 
 /// The numbers of slots that requests have to leave free.
@@ -45,6 +45,12 @@ impl Store {
                 image,
                 ..
             }) if image.zero == u16::MAX && is_coded() => reserve.by_trims,
+            // It may replace a lost record. On the last replica, the region serves no request until then.
+            Some(Request::Install { extent, .. })
+                if entry.suspect >> (usize::from(*extent) / EXTENTS_PER_REGION) & 1 == 1 =>
+            {
+                reserve.by_data / 2
+            }
             Some(Request::Zero {
                 span,
                 epoch: Version(1),

@@ -46,6 +46,10 @@ fn regressions() {
         ),
         (138, "the same in a coded volume"),
         (495, "the same while writes waited for room"),
+        (
+            2_000_080,
+            "a full last replica had no slot for the repair of a lost record",
+        ),
         (3_003_257, "each merge met the next replica without room"),
         (1_002_329, "the same with a rebuild that failed before it was due"),
         (
