@@ -78,7 +78,7 @@ impl Store {
     ) -> Option<(ExtentDigest, u32)> {
         let place = self.ops[i].place;
         let state = &self.tables.chunks[place as usize];
-        let is_suspect = state.entry.suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
+        let is_suspect = self.is_suspect(place, extent);
         let limit = if epoch == Version::ZERO { HEAD } else { epoch };
         let below = state.uppers.below(extent, limit);
         let (slot, beneath) = (state.slot_at(extent, epoch), state.slot_at(extent, below));

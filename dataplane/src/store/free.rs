@@ -8,6 +8,7 @@
 use super::codec::{ChunkState, Record};
 use super::entries::ENTRY_MAX;
 use super::ops::Step;
+use super::quarantine::Reclaim;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;
@@ -135,7 +136,9 @@ impl Store {
     /// Ends an operation whose free is durable.
     pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
         self.release_slot(self.ops[i].slot);
-        if self.ops[i].request.is_some() {
+        if self.ops[i].reclaim == Reclaim::Running {
+            self.reclaimed(i);
+        } else if self.ops[i].request.is_some() {
             debug_assert!(matches!(self.ops[i].request, Some(Request::Install { .. })));
             self.end(i, Reply::Done, out);
         } else {

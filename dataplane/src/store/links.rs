@@ -10,7 +10,7 @@ use super::codec::{ExtentRecord, Record};
 use super::entries::ENTRY_MAX;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
-use crate::ids::{EXTENTS_PER_REGION, Version};
+use crate::ids::Version;
 use crate::replica::ChunkRef;
 
 impl Store {
@@ -24,7 +24,7 @@ impl Store {
         if self.ops[i].cursor != 0 || slot == ABSENT || self.windows.is_taken(slot) {
             return true;
         }
-        let is_suspect = state.entry.suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
+        let is_suspect = self.is_suspect(place, extent);
         let slot = slot & !EMPTY;
         let Some(frame) = self.find_page(i, slot, out) else {
             return false;

@@ -54,6 +54,7 @@ pub mod open;
 mod ops;
 mod overlay;
 mod position;
+mod quarantine;
 mod raise;
 mod read;
 mod read_early;
@@ -184,6 +185,8 @@ pub struct Store {
     // Contents of the disk.
     tables: Tables,
     windows: Windows,
+    /// The slots whose records were damaged.
+    quarantined: Vec<u32>,
     cache: Cache,
     /// Only for a thin file.
     thin: Option<Thin>,
@@ -354,6 +357,9 @@ impl Store {
             Some(Request::Flush) => self.begin_flush(i),
             Some(Request::Confirm) => self.end(i, Reply::Done, out),
             Some(Request::Digest { .. }) => self.go_on_digest(i, out),
+            Some(Request::Install { .. }) if self.ops[i].reclaim == quarantine::Reclaim::Running => {
+                self.journal_reclaiming(i, out)
+            }
             Some(Request::Install { .. }) => self.begin_install(i, out),
             Some(Request::Settle { .. }) => self.begin_settle(i, out),
             Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),

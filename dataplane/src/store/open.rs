@@ -455,6 +455,7 @@ impl Store {
             arena,
             tables: tables.counted(),
             windows: Windows::new(slots, zeroed, reach),
+            quarantined,
             thin: None,
             ops: Ops::new(),
             backlog: VecDeque::with_capacity(BACKLOG_ROOM),
@@ -480,7 +481,6 @@ impl Store {
         damage.quarantine(io, &loaded)?;
         store.counters = Counters {
             missing,
-            quarantined,
             ..Counters::default()
         };
         Ok((store, report))

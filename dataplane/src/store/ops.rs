@@ -8,6 +8,7 @@
 //! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
+use super::quarantine::Reclaim;
 use crate::ids::{BlockMask, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
@@ -105,6 +106,7 @@ pub(super) struct Op {
     pub(super) wipe: Wipe,
     /// A read: whether it has fetched its data beside its record.
     pub(super) early: Early,
+    pub(super) reclaim: Reclaim,
     /// A read: the blocks that have CRC-32U.
     pub(super) crc_u: BlockMask,
     pub(super) holes: BlockMask,
@@ -244,6 +246,7 @@ impl Ops {
             copy: NIL,
             wipe: Wipe::default(),
             early: Early::No,
+            reclaim: Reclaim::No,
             crc_u: 0,
             holes: 0,
             bad: 0,
@@ -319,7 +322,7 @@ impl Ops {
         op.bad = 0;
         (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
         op.found = Crcs::default();
-        (op.cursor, op.early) = (0, Early::No);
+        (op.cursor, op.early, op.reclaim) = (0, Early::No, Reclaim::No);
         op.in_doubt = false;
         op.failed = None;
         op.link = NIL;

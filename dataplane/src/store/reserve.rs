@@ -2,7 +2,8 @@
 //! record. Without a reserve, neither would be possible on a full disk.
 
 use super::Store;
-use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION, Version};
+use super::quarantine::Reclaim;
+use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::replica::{Cover, Request};
 
 /// The numbers of slots that requests have to leave free.
@@ -37,6 +38,7 @@ impl Store {
         // The zeros of a clone look like those of a trim, but are never freed.
         let is_coded = || entry.guard != 0 || self.records.contains_key(&entry.chunk.key.volume);
         let kept = match &self.ops[i].request {
+            _ if self.ops[i].reclaim == Reclaim::Done => 0,
             Some(Request::Install { image, .. }) if image.valid == 0 && image.lost != 0 => 0,
             // After a crash, only one replica may have the zeros of a trim.
             Some(Request::Install {
@@ -45,12 +47,7 @@ impl Store {
                 image,
                 ..
             }) if image.zero == u16::MAX && is_coded() => reserve.by_trims,
-            // It may replace a lost record. On the last replica, the region serves no request until then.
-            Some(Request::Install { extent, .. })
-                if entry.suspect >> (usize::from(*extent) / EXTENTS_PER_REGION) & 1 == 1 =>
-            {
-                reserve.by_data / 2
-            }
+            _ if self.may_replace_lost_record(i) => reserve.by_data / 2,
             Some(Request::Zero {
                 span,
                 epoch: Version(1),
@@ -60,5 +57,11 @@ impl Store {
             _ => reserve.by_data,
         };
         self.windows.free() <= kept
+    }
+
+    /// Whether an operation is an install in a suspect region. On the last replica, that region serves no request until it is done.
+    pub(super) fn may_replace_lost_record(&self, i: u32) -> bool {
+        let op = &self.ops[i];
+        matches!(op.request, Some(Request::Install { extent, .. }) if self.is_suspect(op.place, extent))
     }
 }

@@ -40,7 +40,8 @@ pub(super) struct Scanned {
     pub(super) changed_pages: Vec<(u32, u32)>,
     /// The cache has all these pages, and all with a record in the journal.
     pub(super) has_frames: bool,
-    pub(super) quarantined: u64,
+    /// The slots that are quarantined, or will be. Those with new damage come last.
+    pub(super) quarantined: Vec<u32>,
     pub(super) extents: u64,
     /// No window from this one on has had a record.
     pub(super) reach: u32,
@@ -61,7 +62,7 @@ pub(super) fn scan(
         damage: Damage::default(),
         changed_pages: Vec::new(),
         has_frames: cache.is_some(),
-        quarantined: 0,
+        quarantined: Vec::new(),
         extents: 0,
         reach: loaded.reach(),
     };
@@ -78,7 +79,6 @@ pub(super) fn scan(
     }
     // Cache the last lookup: adjacent slots mostly belong to the same chunk.
     let mut last = None;
-    let mut damaged_of_log = 0;
     loaded.scan(io, Pages::Used(pages), |io, first, page, changed| {
         if first / WINDOW >= s.reach && (changed || *page != [0; BLOCK]) {
             s.reach = first / WINDOW + 1;
@@ -107,7 +107,7 @@ pub(super) fn scan(
                 Ok(Record::Quarantined) if is_log => continue,
                 Ok(Record::Quarantined) => {
                     s.slots.mark(slot);
-                    s.quarantined += 1;
+                    s.quarantined.push(slot);
                     continue;
                 }
                 Err(_) => None,
@@ -123,7 +123,6 @@ pub(super) fn scan(
             });
             let Some((record, place)) = placed else {
                 let stray = record.is_some();
-                damaged_of_log += usize::from(is_log);
                 findings.push(Finding::Record { slot, stray });
                 if stray {
                     &mut s.damage.strays
@@ -186,8 +185,9 @@ pub(super) fn scan(
         }
     }
     scanned.damage.strays.sort_unstable();
-    scanned.quarantined +=
-        (scanned.damage.rotten.len() + scanned.damage.strays.len() - damaged_of_log) as u64;
+    let log = Vec::from_iter(loaded.header.log.iter().flat_map(|log| log.used_runs()));
+    let damaged = scanned.damage.rotten.iter().chain(&scanned.damage.strays);
+    (scanned.quarantined).extend(damaged.filter(|&slot| !log.iter().any(|run| run.contains(slot))));
     Ok(scanned)
 }
 
@@ -219,7 +219,7 @@ impl Scanned {
         for chunk in self.tables.in_use() {
             (chunk.map(), &chunk.uppers).hash(&mut hasher);
         }
-        (&self.damage, &self.changed_pages, self.quarantined).hash(&mut hasher);
+        (&self.damage, &self.changed_pages, &self.quarantined).hash(&mut hasher);
         hasher.finish()
     }
 

@@ -26,7 +26,6 @@ pub(super) struct Counters {
     pub(super) mismatches: u64,
     pub(super) read_errors: u64,
     pub(super) missing: u64,
-    pub(super) quarantined: u64,
 }
 
 impl Counters {
@@ -172,7 +171,7 @@ impl Store {
             capacity_bytes: self.slots() * EXTENT as u64,
             free_bytes: self.windows.free() * EXTENT as u64,
             unerased_bytes: self.windows.unerased() * EXTENT as u64,
-            quarantined_slots: c.quarantined,
+            quarantined_slots: self.quarantined.len() as u64,
             failed: self.failed,
             position: self.position(),
             in_flight: (self.ops.in_flight().saturating_sub(self.carry.len()) + self.backlog.len()) as u64,

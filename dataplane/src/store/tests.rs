@@ -14,6 +14,7 @@ mod log;
 mod loss_mark;
 mod merge;
 mod older;
+mod quarantine;
 mod rot;
 mod stamps;
 mod standing;

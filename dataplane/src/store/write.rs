@@ -237,7 +237,9 @@ impl Store {
             slot = match self.take_slot(i, out) {
                 Taken::Slot(slot) => slot,
                 Taken::Full => {
-                    self.refuse(i, Status::NoSpace, out);
+                    if !self.begin_reclaiming(i, out) {
+                        self.refuse(i, Status::NoSpace, out);
+                    }
                     return Found::Later;
                 }
                 Taken::Wait(need) => {
@@ -472,11 +474,16 @@ impl Store {
         (entry.suspect | entry.given_up) >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1
     }
 
+    /// Whether the extent's region may lack records.
+    pub(super) fn is_suspect(&self, place: u32, extent: u16) -> bool {
+        self.tables.chunks[place as usize].entry.suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1
+            == 1
+    }
+
     /// The blocks with unknown contents, in an extent for which `unknown` is true.
     pub(super) fn unknown_blocks(&self, place: u32, extent: u16, image: &ExtentImage) -> BlockMask {
-        let suspect = self.tables.chunks[place as usize].entry.suspect;
         // If a newer record may be missing, a block that this record marks as zero may have had data.
-        let sure = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 0;
+        let sure = !self.is_suspect(place, extent);
         !(image.valid | image.lost | if sure { image.zero } else { 0 })
     }
 }

@@ -25,6 +25,14 @@ fn the_first_seeds_trim_stripes() {
 }
 
 #[test]
+fn regressions() {
+    CLONES.regressions(&[(
+        1_004_150,
+        "a last replica had used up its reserve, and found no slot for the mark of a lost record",
+    )]);
+}
+
+#[test]
 fn replay() {
     CLONES.replay();
 }

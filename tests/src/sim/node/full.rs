@@ -46,7 +46,7 @@ impl World {
 
     /// Deletes all snapshots and discards all data. Checks that redundancy returns, and that every slot becomes free.
     ///
-    /// A clone cannot free its base, and nothing frees quarantined slots. There the operator also replaces the disks.
+    /// A clone cannot free its base, and no discard frees quarantined slots. There the operator also replaces the disks.
     pub(super) fn make_room_and_heal(&mut self) -> Checked {
         note!(self, "make room");
         let frees_all = !self.config().history.has_base && self.profile.damage != Damage::Records;
