@@ -203,6 +203,7 @@ fn counters(mirror: &MirrorStatus) -> Counters {
         ("blocks_lost", mirror.blocks_lost),
         ("regions_unsettled", mirror.regions_unsettled),
         ("regions_to_rebuild", mirror.regions_to_rebuild),
+        ("discards_ignored", mirror.discards_ignored),
         ("errors_io", mirror.errors_io),
         ("errors_no_space", mirror.errors_no_space),
         ("errors_timeout", mirror.errors_timeout),

@@ -47,4 +47,21 @@ impl Mirror {
         }
         true
     }
+
+    /// Counts an acknowledged discard of a whole extent that has left a snapshot's data or a stripe visible.
+    #[inline(never)]
+    pub(super) fn count_if_ignored(&mut self, p: u32) {
+        let piece = &self.pieces[p];
+        if self.ops[piece.op as usize].kind != OpKind::Discard
+            || usize::from(piece.count) != BLOCKS_PER_EXTENT
+        {
+            return;
+        }
+        let leaves_snapshot = self.epoch > Version(1) && !piece.hides;
+        // A stripe above the data of a base always stays.
+        let leaves_stripe = self.coding.is_on
+            && self.stripes_beneath(piece.place()).is_some()
+            && self.is_hole((piece.chunk, piece.extent)) != Some(false);
+        self.counts.discards_ignored += u64::from(!piece.covers && (leaves_snapshot || leaves_stripe));
+    }
 }

@@ -49,6 +49,7 @@ impl Mirror {
             blocks_lost: self.counts.lost,
             last_damaged: self.counts.last_damaged,
             errors_io: self.counts.io,
+            discards_ignored: self.counts.discards_ignored,
             errors_no_space: self.counts.no_space,
             errors_timeout: self.counts.timeout,
             answers_odd: self.counts.odd,

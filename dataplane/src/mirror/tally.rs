@@ -13,6 +13,7 @@ pub(super) struct Counts {
     pub(super) last_damaged: Option<(u32, u32)>,
     pub(super) io: u64,
     pub(super) no_space: u64,
+    pub(super) discards_ignored: u64,
     pub(super) timeout: u64,
     pub(super) odd: u64,
 }

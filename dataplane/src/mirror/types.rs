@@ -378,6 +378,8 @@ pub struct MirrorStatus {
     pub blocks_lost: u64,
     /// Address in the volume (chunk, block in chunk) of the last block adopted or lost.
     pub last_damaged: Option<(u32, u32)>,
+    /// Discards of whole extents that may have left data which a later discard would free.
+    pub discards_ignored: u64,
     /// Operations that failed because no valid copy existed.
     pub errors_io: u64,
     /// Operations that failed for lack of space.

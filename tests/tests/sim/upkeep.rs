@@ -49,6 +49,19 @@ fn discards_and_streams_share_their_flushes() {
 }
 
 #[test]
+fn each_discard_that_finds_no_room_above_a_snapshot_is_counted() {
+    for (spare, is_short) in [(2 * EXTENTS, false), (0, true)] {
+        let mut meter = meter(spare);
+        meter.stream(&[Write], 0..MIB);
+        meter.snapshot();
+        meter.stream(&[Discard], 0..MIB);
+        meter.delete_snapshot(1);
+        assert_eq!(meter.discards_ignored(), meter.used_extents());
+        assert_eq!(meter.discards_ignored() > 0, is_short);
+    }
+}
+
+#[test]
 fn a_short_discard_of_two_copies_takes_few_flushes() {
     let mut meter = Meter::mirrored(192);
     let cost = meter.stream(&[Discard], 0..192);

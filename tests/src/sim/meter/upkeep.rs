@@ -77,6 +77,11 @@ impl Meter {
             .sum()
     }
 
+    /// The discards that the owner has counted as ignored.
+    pub fn discards_ignored(&self) -> u64 {
+        self.mirror.status().discards_ignored
+    }
+
     pub(super) fn settle(&mut self) {
         let mut once = Some(0);
         self.drive(
