@@ -5,6 +5,10 @@ use super::deadline::Remaining;
 use super::task::Work;
 use super::{Backlog, Chore, Effect, Mirror, Phase};
 
+/// Needed merges keep one task of a grant for so long, since a merge that a replica without room has failed must follow at once.
+/// After that the volume waits for its turn, like all others.
+const KEPT_MS: u64 = 1_000;
+
 impl Mirror {
     pub(super) fn has_deadlines(&self) -> bool {
         self.limits.deadline_ms > 0
@@ -20,8 +24,8 @@ impl Mirror {
     }
 
     pub(super) fn tick_deadlines(&mut self) {
-        // Volumes take turns at the grants, so needed merges keep one task in between.
-        self.due_tasks = self.due_tasks.min(self.needs_merges().into());
+        let keeps_task = self.needs_merges() && self.now < self.granted_at + KEPT_MS;
+        self.due_tasks = self.due_tasks.min(keeps_task.into());
         if !self.has_deadlines() || self.phase != Phase::Serving {
             return;
         }
@@ -77,7 +81,7 @@ impl Mirror {
 
     /// Grants so many further tasks for due regions, until the next tick.
     pub fn catch_up(&mut self, tasks: u16, out: &mut Vec<Effect>) {
-        self.due_tasks = self.background_tasks() + tasks;
+        (self.due_tasks, self.granted_at) = (self.background_tasks() + tasks, self.now);
         self.sync_queue.tasks_due = true;
         self.pump(out);
     }

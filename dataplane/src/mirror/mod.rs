@@ -190,6 +190,7 @@ pub struct Mirror {
     deadlines: [Deadline; Chore::ALL.len()],
     /// Due regions begin while there are fewer background tasks than this.
     due_tasks: u16,
+    granted_at: u64,
     /// The chore that had the last turn at them.
     due_turn: usize,
     hashing: Option<hash::Hashing>,
@@ -274,6 +275,7 @@ impl Mirror {
                 _ => Deadline::new(chore, limits.deadline_ms),
             }),
             due_tasks: 0,
+            granted_at: 0,
             due_turn: 0,
             hashing: None,
             verifying: verify::Verifying::default(),

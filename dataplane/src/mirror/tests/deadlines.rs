@@ -114,3 +114,16 @@ fn a_resting_volume_wakes_for_its_scrub_and_is_not_behind() {
     assert_eq!(scene.mirror.status().regions_verified, 2 * 64 * 14 / 13);
     assert!(ticks < 600 && !scene.chore(Chore::Scrub).is_hurried, "{ticks}");
 }
+
+#[test]
+fn needed_merges_keep_a_task_only_shortly_after_a_grant() {
+    let mut scene = Scene::starved(LIMIT_MS);
+    scene.keep_deadlines(1_000, 0);
+    scene.mirror.crowded_until = u64::MAX;
+    scene.mirror.catch_up(3, &mut scene.out);
+    let granted = scene.mirror.now;
+    for (after, tasks) in [(100, 1), (900, 1), (1_000, 0)] {
+        scene.mirror.tick(granted + after, &mut scene.out);
+        assert_eq!(scene.mirror.due_tasks, tasks, "{after}");
+    }
+}
