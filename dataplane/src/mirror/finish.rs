@@ -4,12 +4,15 @@
 //! memory is free. A successful read is the exception: it waits, since the disk may still write to the memory that the
 //! guest is about to use.
 
-use super::piece::Stage;
+use super::piece::{PieceKind, Stage};
 use super::{Effect, Mirror, OpError, OpId, OpKind};
 
 impl Mirror {
     /// Finishes a piece that holds its blocks.
     pub(super) fn finish(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+        if self.pieces[p].kind == PieceKind::Zero && error.is_none() {
+            self.count_if_ignored(p);
+        }
         self.writes.remove(&mut self.pieces, p);
         self.leave(p);
         self.ended(p, error, out);

@@ -178,9 +178,6 @@ impl Mirror {
             // the given-up mark.
             self.check_region(self.pieces[p].place());
         }
-        if self.pieces[p].kind == PieceKind::Zero {
-            self.count_if_ignored(p);
-        }
         if self.pieces[p].has_zeroed {
             self.flushes.note_zeros(self.pieces[p].version);
             self.sweep_later(c, region);

@@ -179,6 +179,7 @@ impl Mirror {
     pub(in crate::mirror) fn discard_refused(&mut self, p: u32, out: &mut Vec<Effect>) {
         let piece = &mut self.pieces[p];
         if !std::mem::take(&mut piece.covers) || std::mem::replace(&mut piece.has_failed, true) {
+            (piece.covers, piece.hides) = (false, false);
             return self.finish(p, None, out);
         }
         self.disks.iter_mut().for_each(|disk| disk.room.known_until = 0);
