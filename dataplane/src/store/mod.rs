@@ -185,7 +185,7 @@ pub struct Store {
     // Contents of the disk.
     tables: Tables,
     windows: Windows,
-    /// The slots whose records were damaged.
+    /// The slots whose records were damaged. The last is reused first: its damage is older, and probably repaired.
     quarantined: Vec<u32>,
     cache: Cache,
     /// Only for a thin file.

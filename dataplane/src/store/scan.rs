@@ -40,7 +40,7 @@ pub(super) struct Scanned {
     pub(super) changed_pages: Vec<(u32, u32)>,
     /// The cache has all these pages, and all with a record in the journal.
     pub(super) has_frames: bool,
-    /// The slots that are quarantined, or will be. Those with new damage come last.
+    /// The slots that are quarantined, or will be. Those with new damage come first.
     pub(super) quarantined: Vec<u32>,
     pub(super) extents: u64,
     /// No window from this one on has had a record.
@@ -187,7 +187,8 @@ pub(super) fn scan(
     scanned.damage.strays.sort_unstable();
     let log = Vec::from_iter(loaded.header.log.iter().flat_map(|log| log.used_runs()));
     let damaged = scanned.damage.rotten.iter().chain(&scanned.damage.strays);
-    (scanned.quarantined).extend(damaged.filter(|&slot| !log.iter().any(|run| run.contains(slot))));
+    let outside_log = damaged.filter(|&slot| !log.iter().any(|run| run.contains(slot)));
+    scanned.quarantined.splice(0..0, outside_log.copied());
     Ok(scanned)
 }
 
