@@ -20,6 +20,9 @@ pub const REGIONS_MAX: usize = 64;
 /// Most address space for the memory of all devices, bytes. A process has 128 TiB, and needs some of it itself.
 const MAPPED_MAX: u64 = 96 << 40;
 
+/// Page tables are freed for so many bytes at a time. Each call holds the process's memory lock, for which direct I/O may wait.
+const SHED_STEP: usize = 32 << 20;
+
 /// Address space that mappings take now, bytes.
 static MAPPED: AtomicU64 = AtomicU64::new(0);
 
@@ -76,6 +79,8 @@ pub enum MapError {
 pub(crate) struct Mapping {
     base: *mut u8,
     map_len: usize,
+    /// The file's page size.
+    page: usize,
     /// The first requested byte. The mapping itself starts at a page boundary.
     start: *mut u8,
     len: usize,
@@ -145,6 +150,10 @@ impl Mapping {
         }
         // SAFETY: our own mapping; a core dump of this process must not hold a guest's memory.
         unsafe { libc::madvise(base, map_len, libc::MADV_DONTDUMP) };
+        if kind == TMPFS_MAGIC {
+            // SAFETY: our own mapping, whose content stays. A read from disk may be the first to touch a guest's page.
+            unsafe { libc::madvise(base, map_len, libc::MADV_HUGEPAGE) };
+        }
         let guard = Guard::new(base as usize, map_len, page as usize).inspect_err(|_| {
             // SAFETY: mapped above and not handed out.
             unsafe { libc::munmap(base, map_len) };
@@ -154,6 +163,7 @@ impl Mapping {
         Ok(Mapping {
             base,
             map_len,
+            page: page as usize,
             start: base.wrapping_add((offset - from) as usize),
             len: len as usize,
             on_disk,
@@ -180,10 +190,25 @@ impl Mapping {
     pub(crate) fn poisoned(&self) -> bool {
         self.guard.poisoned()
     }
+
+    /// Frees this process's page tables for the mapping.
+    fn shed_page_tables(&self) {
+        // A sparse file may be huge, and must not keep the thread for long.
+        let step = SHED_STEP
+            .max(self.page)
+            .max((self.map_len >> 16).next_power_of_two());
+        for offset in (0..self.map_len).step_by(step) {
+            let (from, len) = (self.base.wrapping_add(offset), step.min(self.map_len - offset));
+            // SAFETY: a part of our own mapping. It is shared, so its content stays, and the next access maps the page again.
+            unsafe { libc::madvise(from.cast(), len, libc::MADV_DONTNEED) };
+        }
+    }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        // `munmap` would free them under one hold of the lock: 50 ms for each GiB.
+        self.shed_page_tables();
         // Unregister the range from the SIGBUS handler before its addresses can be reused.
         self.guard.release();
         // SAFETY: our own mapping; pointers into it live no longer than the tables and regions that own it.
@@ -356,8 +381,7 @@ impl MemoryTable {
     /// Frees this process's page tables for the memory, so that unmapping it takes little time.
     pub(crate) fn shed_page_tables(&self) {
         for Region { mapping, .. } in &self.regions {
-            // SAFETY: our own mapping. It is shared, so its content stays, and the next access maps the page again.
-            unsafe { libc::madvise(mapping.base.cast(), mapping.map_len, libc::MADV_DONTNEED) };
+            mapping.shed_page_tables();
         }
     }
 

@@ -289,7 +289,10 @@ impl Device {
                 // A front end that reconnects at once must be refused, or it may not try again.
                 work.stop_listening();
             }
-            work.connection = None;
+            let ended = work.connection.take();
+            drop(work);
+            // Unmapping a large guest takes seconds. A move must not wait for the lock meanwhile, since its guest is paused.
+            drop(ended);
             self.connected.store(false, Ordering::Release);
             return true;
         }

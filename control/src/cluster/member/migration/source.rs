@@ -224,6 +224,10 @@ impl<'a> Source<'a> {
             export.ran = volume.is_disk && export.handle.runs();
             volume.write_back = export.handle.write_back();
         }
+        // Cloud Hypervisor disconnects while the guest is paused, and the unmapping would delay its return after a failure.
+        self.exports
+            .iter()
+            .for_each(|export| export.handle.shed_page_tables());
         let check = |waited| self.check().and_then(|()| within(waited, STEP_TIMEOUT));
         let view = context.cluster.view();
         let addresses = view
