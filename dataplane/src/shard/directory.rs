@@ -132,6 +132,7 @@ impl Shard {
         if route.is_some_and(is_it) {
             *route = None;
             volume.cuts.down(uuid);
+            volume.stalls.end(uuid, self.clock.now());
             self.directory.incomplete.insert(index);
             self.with_mirror(index, |mirror, out| mirror.disk_down(uuid, out));
         }

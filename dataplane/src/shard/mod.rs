@@ -31,6 +31,7 @@ mod queues;
 mod route;
 mod schedule;
 mod snapshots;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod volumes;

@@ -223,8 +223,8 @@ impl Shard {
         }
     }
 
-    /// Handles a disk timeout. A local disk is taken out of service, and its volumes are notified when its last I/O has
-    /// ended. For a remote disk, only this volume abandons its requests, until the disk answers again.
+    /// Handles a disk timeout. Only this volume does without the disk, until it answers again. A local disk that does not is
+    /// taken out of service (`stalls`).
     #[cold]
     fn abandon(&mut self, index: VolumeIndex, disk: mirror::VolumeDisk) {
         let volume = self.volumes.get_mut(index).expect("a volume with effects exists");
@@ -233,7 +233,7 @@ impl Shard {
             return;
         }
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
-            Some(Route::Near(disk, _)) => self.tell(Event::Silent(disk)),
+            Some(Route::Near(disk, _)) => volume.stalls.begin(uuid, disk, self.clock.now()),
             Some(Route::Far { link, disk, .. }) => self.abandon_far(index, link, disk),
             None => {}
         }

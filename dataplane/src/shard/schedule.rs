@@ -94,6 +94,7 @@ impl Shard {
             self.stats.ticks += 1;
             self.tell_disk_activity(index);
             self.watch_cuts(index);
+            self.watch_stalls(index);
             let ends = self.queues.is_stopping(index);
             self.with_mirror(index, |mirror, out| {
                 mirror.shorten_timeouts(ends);
@@ -107,8 +108,8 @@ impl Shard {
             if let Some(at) = volume.awake.due.take() {
                 self.schedule.due.remove(&(at, index));
             }
-            // A request that waits for buffers is in flight, but has not reached the mirror yet. A cut ends at a tick.
-            let is_idle = volume.names.in_flight() == 0 && volume.cuts.is_empty();
+            // A request that waits for buffers is in flight, but has not reached the mirror yet. Cuts and stalls end at a tick.
+            let is_idle = volume.names.in_flight() == 0 && volume.cuts.is_empty() && volume.stalls.are_over();
             let rests = is_idle.then(|| volume.mirror.rests_until());
             match rests.flatten().filter(|&until| until > now) {
                 Some(until) => {

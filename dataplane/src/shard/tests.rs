@@ -4,6 +4,7 @@
 mod cost;
 mod direct;
 mod served;
+mod stalls;
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
@@ -403,7 +404,7 @@ fn a_disk_busy_with_other_volumes_is_not_silent() {
         scene.add_disk(up, hung(&up).0);
         let volume = Command::AddVolume(VolumeIndex(0), config(&up), vec![up]);
         scene.shard.command(volume);
-        for now in (0..5_000).step_by(100) {
+        for now in (0..40_000).step_by(100) {
             let served = scene.shard.local_disks.store_mut(up.index).unwrap();
             served.work.ios += u64::from(works);
             scene.shard.clock.set(now);

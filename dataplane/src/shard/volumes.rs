@@ -15,6 +15,7 @@ use super::cuts::Cuts;
 use super::directory::Route;
 use super::ops::Names;
 use super::schedule::Awake;
+use super::stalls::Stalls;
 
 /// Most guest requests in flight per volume.
 const VOLUME_OPS: u32 = 256;
@@ -35,6 +36,7 @@ pub(super) struct Volume {
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
     pub(super) cuts: Cuts,
+    pub(super) stalls: Stalls,
     /// The cuts of snapshots that are not stable yet, and whom to tell.
     pub(super) stable_cuts: Vec<(Version, mpsc::Sender<()>)>,
     /// The usual latency of reads and of writes.
@@ -108,6 +110,7 @@ impl Shard {
             gate: Gate::new(&self.pacing.pressure.neighbours),
             routes: Vec::new(),
             cuts: Cuts::default(),
+            stalls: Stalls::default(),
             stable_cuts: Vec::new(),
             baselines: Default::default(),
             inline: false,

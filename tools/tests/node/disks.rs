@@ -182,7 +182,7 @@ fn a_hanging_disk_does_not_block_the_guest() {
         // starts.
         runs(&["bench", &socket, "--fill", "--bs", "2M", "--seed", seed]);
         runs(&["bench", &socket, "--verify-only", "--bs", "64K", "--seed", seed]);
-        assert_eq!(node.status()["disks"][1]["state"], "leaving");
+        assert_eq!(node.status()["volumes"][0]["state"], "degraded");
         assert_eq!(
             lent(node.status()),
             0,
@@ -196,6 +196,12 @@ fn a_hanging_disk_does_not_block_the_guest() {
     assert_eq!(node.terminate(), Some(0));
 }
 
+fn wait_until_leaving(node: &Node) {
+    node.wait("the disk that hangs is taken out of service", |status| {
+        status["disks"][1]["state"] == "leaving"
+    });
+}
+
 /// A discard has no memory that the hung disk could still use.
 #[test]
 fn a_hanging_disk_does_not_block_discards() {
@@ -206,7 +212,7 @@ fn a_hanging_disk_does_not_block_discards() {
     node.run(&["disk", "fault", &b, "stuck"]);
     // It is for a single block. The rest of the extent stays, so the device has to write zeros.
     bench(&socket, "--rw trim --bs 4K --runtime 5");
-    assert_eq!(node.status()["disks"][1]["state"], "leaving");
+    wait_until_leaving(&node);
     // The disk was not replaced, so the node tries it again.
     node.refuses(&["disk", "replace", &b, &b], "another path");
     node.run(&["disk", "fault", &b, "none"]);
@@ -226,7 +232,7 @@ fn a_disk_that_hangs_forever_can_be_replaced() {
     node.run(&["disk", "fault", &b, "stuck"]);
     // The other volume is not used meanwhile, so its owner may not have noticed.
     fill(&v, "2");
-    assert_eq!(node.status()["disks"][1]["state"], "leaving");
+    wait_until_leaving(&node);
     node.refuses(&["disk", "replace", &b, &b], "another path");
     node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
     node.wait("redundancy is back", |status| {
@@ -285,7 +291,7 @@ fn a_hanging_volume_leaves_memory_for_others() {
     assert!(!hangs.is_finished(), "the first volume should still hang");
     bench(&w, "--verify-only --bs 64K");
     node.run(&["disk", "fault", &a, "none"]);
-    // The disk is opened again, and no waiting request has failed.
+    // The disk is used again, and no waiting request has failed.
     hangs.join().unwrap();
     assert_eq!(node.terminate(), Some(0));
 }

@@ -250,7 +250,7 @@ fn a_disk_that_answers_direct_reads_is_not_given_up_for_one_stuck_request() {
     served.offer_chain(12);
     served.scene.shard.turn();
     assert_eq!(faults[0].faults(), 1);
-    for now in (LATER..LATER + 40_000).step_by(500) {
+    for now in (LATER..LATER + 80_000).step_by(500) {
         served.offer(false, BLOCK);
         served.scene.shard.clock.set(now);
         served.scene.shard.poll_queues();
