@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -14,6 +14,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot, Vote};
 use unibody_state::{FORMAT_OLDEST, NodeId};
 
+use super::elections::{Elections, PAUSE_MAX};
 use super::net::{Call, CallError, Peers, Reply};
 use super::store::format_of;
 use super::{Contact, Types};
@@ -25,7 +26,7 @@ const SNAPSHOT_PACE: u64 = 16 << 10;
 const LATE_MAX: Duration = Duration::from_millis(1500);
 
 /// Raft's network: makes a [`Client`] for each peer.
-pub(super) struct Network(pub(super) Arc<Peers>);
+pub(super) struct Network(pub(super) Arc<Peers>, pub(super) Elections);
 
 impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
@@ -34,6 +35,7 @@ impl RaftNetworkFactory<Types> for Network {
         self.0.set_missing_addresses(target, &contact.addresses);
         Client {
             peers: Arc::clone(&self.0),
+            elections: self.1.clone(),
             target,
         }
     }
@@ -42,6 +44,7 @@ impl RaftNetworkFactory<Types> for Network {
 /// Raft's connection to one peer.
 pub(super) struct Client {
     peers: Arc<Peers>,
+    elections: Elections,
     target: NodeId,
 }
 
@@ -55,7 +58,19 @@ impl Client {
         expect_reply: impl FnOnce(Reply) -> Option<T>,
     ) -> Rpc<T> {
         let (peers, target, limit) = (Arc::clone(&self.peers), self.target, option.hard_ttl());
-        let calling = tokio::spawn(async move { peers.call(target, &call, &[], limit.max(LATE_MAX)).await });
+        let (elections, began) = (self.elections.clone(), Instant::now());
+        let calling = tokio::spawn(async move {
+            let late = if matches!(call, Call::Vote(_)) {
+                PAUSE_MAX
+            } else {
+                LATE_MAX
+            };
+            let reply = peers.call(target, &call, &[], limit.max(late)).await;
+            if let (Call::Vote(request), Ok(Reply::Vote(response))) = (call, &reply) {
+                elections.answered(request, response, began.elapsed(), limit);
+            }
+            reply
+        });
         let reply = tokio::time::timeout(limit, calling)
             .await
             .map_err(|late| NetworkError::new(&late))?;
@@ -161,6 +176,7 @@ mod tests {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = Client {
             peers: Peers::new(near, None).into(),
+            elections: Elections::default(),
             target: far.node,
         };
         client

@@ -5,6 +5,7 @@
 //! * `follow_addresses` and `find_peers` keep the addresses of the other nodes up to date.
 //! * `watch_leadership` records whether this node leads; `lead_only_while_able` keeps it from leading while its store
 //!   fails or its links are bad.
+//! * `stand_again` repeats an election whose votes came too late.
 //! * `watch_links` probes the links to the other nodes.
 //! * `watch_free_space` checks the file system.
 //! * `announce` makes the node a member and keeps it one; `ask_whether_removed` finds out whether it was removed.
@@ -26,6 +27,7 @@ use unibody_dataplane::wire::handshake::Counts;
 use unibody_state::NodeId;
 
 use super::client::Network;
+use super::elections::Elections;
 use super::error::ClusterError;
 use super::event_queue::Recorder;
 use super::join_progress::JoinProgress;
@@ -55,6 +57,7 @@ pub(super) struct Core {
     pub(super) identity: Identity,
     pub(super) options: Options,
     pub(super) views: watch::Receiver<Arc<View>>,
+    pub(super) elections: Elections,
     pub(super) leases: Mutex<Leases>,
     pub(super) links: Mutex<Links>,
     /// Whether this node leaves the lead to others because of its links, or because it resigns.
@@ -102,10 +105,11 @@ impl Core {
         let me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
         let peers = Arc::new(Peers::new(me.clone(), options.gate.clone()));
         let (sender, views) = watch::channel(Arc::new(View::new(&machine, Changes::default())));
+        let elections = store.elections.clone();
         let raft = Raft::new(
             identity.node,
             Arc::new(config(&options.timing)?),
-            Network(Arc::clone(&peers)),
+            Network(Arc::clone(&peers), elections.clone()),
             LogStore(store.clone()),
             MachineStore::new(store.clone(), machine, sender),
         )
@@ -140,6 +144,7 @@ impl Core {
             identity,
             options,
             views,
+            elections,
             leases: Mutex::default(),
             formats: Mutex::default(),
             dead_nodes: Mutex::default(),
@@ -175,6 +180,7 @@ impl Core {
         tokio::spawn(Arc::clone(&core).find_peers(seeds));
         tokio::spawn(Arc::clone(&core).watch_leadership());
         tokio::spawn(Arc::clone(&core).lead_only_while_able());
+        tokio::spawn(Arc::clone(&core).stand_again());
         tokio::spawn(Arc::clone(&core).watch_free_space());
         tokio::spawn(Arc::clone(&core).manage_members());
         tokio::spawn(Arc::clone(&core).announce());
@@ -222,11 +228,13 @@ impl Core {
     async fn lead_only_while_able(self: Arc<Self>) {
         let mut troubles = self.store.troubles();
         let mut steps_back = self.steps_back.subscribe();
+        let mut pause = self.elections.pause.subscribe();
         loop {
+            let left = pause.borrow_and_update().left(Instant::now());
             let is_able = troubles.borrow_and_update().is_none() & !*steps_back.borrow_and_update();
             let raft = self.raft.runtime_config();
             raft.heartbeat(is_able);
-            raft.elect(is_able);
+            raft.elect(is_able && left.is_zero());
             if is_able && self.is_only_voter_and_follows().await {
                 // It need not wait for a timeout, in which its guests would wait too. An error means that Raft has stopped.
                 self.raft.trigger().elect().await.ok();
@@ -234,6 +242,8 @@ impl Core {
             let changed = tokio::select! {
                 changed = troubles.changed() => changed,
                 changed = steps_back.changed() => changed,
+                changed = pause.changed() => changed,
+                () = tokio::time::sleep(left), if !left.is_zero() => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -281,6 +291,7 @@ impl Core {
             self.store.trouble(),
             self.store.unsaved(),
             short,
+            self.store.slow_writes.notice(&self.options.dir, Instant::now()),
             edited,
             self.unsaved_keys.borrow().clone(),
             self.peers.distrust(),

@@ -25,9 +25,11 @@
 //! Not here: anything about volumes, disks or VMs (`state` has the rules, the agent carries them out).
 
 mod answers;
+mod candidacy;
 mod client;
 mod cluster;
 mod core;
+mod elections;
 mod error;
 mod event_queue;
 mod file;
@@ -48,6 +50,7 @@ mod processes;
 pub(crate) mod proposals;
 mod recorder;
 mod restored;
+mod slow_writes;
 mod store;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -205,8 +205,12 @@ impl Core {
     /// The term in which this node leads and can do a leader's work, as far as it knows. `None` while its store fails
     /// or its links are bad.
     pub(super) fn term_led(&self) -> Option<u64> {
-        let is_able = self.store.trouble().is_none() && !*self.steps_back.borrow();
-        self.term().filter(|_| is_able)
+        self.term().filter(|_| self.is_able())
+    }
+
+    /// Whether this node's store and links let it lead.
+    pub(super) fn is_able(&self) -> bool {
+        self.store.trouble().is_none() && !*self.steps_back.borrow()
     }
 
     /// The term in which this node leads, as far as it knows, even while its store fails.

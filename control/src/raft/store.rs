@@ -28,7 +28,7 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::{Entry, EntryPayload, LogId, LogIdOptionExt, SnapshotMeta, StorageError, StorageIOError};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
@@ -37,9 +37,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use unibody_state::{FORMAT, FORMAT_OLDEST, NodeId, hex_u128};
 
+use super::elections::Elections;
 use super::file::{Medium, StoreFile};
 use super::machine::Machine;
 use super::processes::{Process, add_process};
+use super::slow_writes::SlowWrites;
 use super::{Contact, Types};
 use crate::envelope::{self, Unreadable};
 
@@ -200,6 +202,8 @@ pub enum Part {
 pub(super) struct Store {
     pub(super) identity: Identity,
     pub(super) pace: Option<Pace>,
+    pub(super) elections: Elections,
+    pub(super) slow_writes: SlowWrites,
     shared: Arc<Shared>,
 }
 
@@ -303,6 +307,8 @@ impl Store {
         let store = Store {
             identity,
             pace: None,
+            elections: Elections::default(),
+            slow_writes: SlowWrites::default(),
             shared: Arc::new(Shared {
                 medium,
                 open: RwLock::new((0, Ok(db))),
@@ -439,13 +445,16 @@ impl Store {
     }
 
     fn append(&self, entries: &[Entry<Types>]) -> Answer<()> {
+        let began = Instant::now();
         self.write(|write| {
             let mut table = write.open_table(LOG)?;
             for entry in entries {
                 table.insert(entry.log_id.index, encode_entry(entry).as_slice())?;
             }
             Ok(())
-        })
+        })?;
+        self.slow_writes.note(began.elapsed(), Instant::now());
+        Ok(())
     }
 
     /// Removes log entries. `purged` is recorded as the last purged position, if given.

@@ -58,7 +58,14 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> RaftResult<()> {
         let vote = *vote;
         let write = move |store: &Store| store.put("vote", &vote, Durability::Immediate);
-        self.0.retry(write, |e| StorageIOError::write_vote(e)).await
+        let began = std::time::Instant::now();
+        self.0.elections.saving();
+        self.0.retry(write, |e| StorageIOError::write_vote(e)).await?;
+        self.0.elections.saved(&vote, began.elapsed());
+        self.0
+            .slow_writes
+            .note(began.elapsed(), std::time::Instant::now());
+        Ok(())
     }
 
     async fn read_vote(&mut self) -> RaftResult<Option<Vote<NodeId>>> {

@@ -454,6 +454,41 @@ fn a_slow_log_disk_does_not_stop_the_cluster() {
     }
 }
 
+/// Each slow write takes longer than the longest election timeout. The survivor with the longer log has to win.
+#[test]
+fn a_leader_is_elected_although_votes_take_long_to_save() {
+    let elect = |delays: [u64; 2]| {
+        let cuts = Cuts::default();
+        let mut members = cluster_with(FORMAT, 3, &cuts);
+        let first = leader(&members);
+        let [ahead, behind] = [1, 2].map(|step| (first + step) % 3);
+        cuts.cut(members[first].id(), members[behind].id());
+        propose(&members[first], &add_disk(&members[first], 1));
+        for (survivor, delay) in [ahead, behind].into_iter().zip(delays) {
+            members[survivor].faults.slow.store(delay, Ordering::Relaxed);
+        }
+        members[first].cluster = None;
+        leader(&members);
+        let _print = PrintOnFailure(&members);
+        wait_for("a change is committed", || {
+            members[behind].try_propose(&add_disk(&members[behind], 2)).ok()
+        });
+        wait_until("the slow disks are reported", || {
+            let survivors = [ahead, behind].into_iter().zip(delays);
+            let mut slow = survivors.filter(|(_, delay)| *delay > 0);
+            slow.all(|(n, _)| {
+                members[n].try_propose(&add_disk(&members[n], 3 + n as u128)).ok();
+                members[n].up().notices().concat().contains("faster disk")
+            })
+        });
+    };
+    std::thread::scope(|scope| {
+        for delays in [[1_100, 1_100], [0, 1_100], [1_100, 0]] {
+            scope.spawn(move || elect(delays));
+        }
+    });
+}
+
 #[test]
 fn five_voters_tolerate_the_loss_of_two() {
     let mut members = cluster(5);
