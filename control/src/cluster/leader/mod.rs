@@ -94,6 +94,8 @@ fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
 struct Memory {
     /// Since when a node has not answered.
     silent_since: BTreeMap<NodeId, Instant>,
+    /// When each node joined. `None` for those that were there at the first round.
+    joined: BTreeMap<NodeId, Option<Instant>>,
     /// Since when a disk has been out of service although its node answers.
     missing_since: BTreeMap<Disk, Instant>,
     /// When the balance of disks was last checked.
@@ -110,6 +112,18 @@ struct Memory {
 }
 
 impl Memory {
+    fn note_members(&mut self, nodes: impl Iterator<Item = NodeId>, now: Instant) {
+        let since = (!self.joined.is_empty()).then_some(now);
+        let joined = |node| (node, self.joined.get(&node).copied().unwrap_or(since));
+        self.joined = nodes.map(joined).collect();
+    }
+
+    /// For how long a silent node has certainly had no lease. The `lease_age` of one that has just joined is that of the term.
+    fn without_lease(&self, node: NodeId, lease_age: Duration, now: Instant) -> Duration {
+        let as_member = self.joined[&node].map_or(Duration::MAX, |at| now.duration_since(at));
+        lease_age.min(as_member).saturating_sub(LEASE_MARGIN)
+    }
+
     /// Combines the health of the nodes and their reports with what the leader remembers.
     fn observe(
         &mut self,
@@ -210,6 +224,7 @@ fn run_round(
     let now = Instant::now();
     let me = cluster.identity().node;
     let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
+    memory.note_members(state.nodes.keys().copied(), now);
     for &node in state.nodes.keys() {
         let heard = cluster.last_answer(node).filter(|_| !cluster.shuns(node));
         if node == me || heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER) {
@@ -218,10 +233,7 @@ fn run_round(
             continue;
         }
         let since = *memory.silent_since.entry(node).or_insert(now);
-        let age = cluster
-            .lease_age(node)
-            .unwrap_or_default()
-            .saturating_sub(LEASE_MARGIN);
+        let age = memory.without_lease(node, cluster.lease_age(node).unwrap_or_default(), now);
         waited.insert(node, age.as_secs());
         let judged = match age >= LEASE {
             false => NodeHealth::Suspect,
@@ -333,5 +345,21 @@ mod tests {
             "the disk is back, or its node does not answer"
         );
         assert!(!is_lost(1802, &[disk]));
+    }
+
+    #[test]
+    fn a_node_that_joins_has_a_whole_lease_to_answer() {
+        let (mut memory, start, term) = (Memory::default(), Instant::now(), Duration::from_secs(3600));
+        let [old, new] = [1, 2].map(NodeId);
+        memory.note_members([old].into_iter(), start);
+        for (after, is_lost) in [
+            (Duration::ZERO, false),
+            (LEASE, false),
+            (LEASE + LEASE_MARGIN, true),
+        ] {
+            memory.note_members([old, new].into_iter(), start + after);
+            let lost = [old, new].map(|node| memory.without_lease(node, term, start + after) >= LEASE);
+            assert_eq!(lost, [true, is_lost]);
+        }
     }
 }
