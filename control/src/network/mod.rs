@@ -22,6 +22,7 @@ mod provider;
 mod records;
 mod report;
 mod rules;
+mod speed;
 mod strict;
 #[cfg(test)]
 mod tests;
@@ -174,13 +175,12 @@ impl Networks {
         lacks
     }
 
-    /// The speed of the interface with this node's address, bytes a second, if the kernel knows it. Blocks.
+    /// The speed of one connection from this node's address, bytes a second, if the kernel knows it. Blocks.
     pub(crate) fn speed(&self, state: &State) -> Option<u64> {
         let own = tunnel::resolve(state.nodes.get(&self.owner.node)?.addresses.first()?)?;
         let links = Links::read().ok()?;
         let link = own.into_iter().find_map(|local| links.with_address(local))?;
-        let megabits = std::fs::read_to_string(format!("/sys/class/net/{}/speed", link.name)).ok()?;
-        Some(megabits.trim().parse::<u64>().ok().filter(|speed| *speed > 0)? * 125_000)
+        speed::of_connection(&std::path::Path::new("/sys/class/net").join(&link.name))
     }
 
     /// Checks that a bridged network can use an interface of this machine. Blocks.
