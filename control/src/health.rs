@@ -33,6 +33,7 @@ pub(crate) struct Monitor(Arc<Mutex<Last>>);
 struct Last {
     device: PathBuf,
     health: Option<DiskHealth>,
+    error: Option<String>,
     started: Option<Instant>,
     /// A process that hangs in the kernel cannot be killed. No second one is started then.
     is_reading: bool,
@@ -47,7 +48,7 @@ impl Monitor {
     pub(crate) fn health(&self, device: &Path) -> Option<DiskHealth> {
         let mut last = self.lock();
         if last.device != device {
-            (last.device, last.health, last.started) = (device.to_owned(), None, None);
+            (last.device, last.health, last.error, last.started) = (device.to_owned(), None, None, None);
         }
         if !last.is_reading && last.started.is_none_or(|started| started.elapsed() >= INTERVAL) {
             let (monitor, device) = (self.clone(), device.to_owned());
@@ -55,6 +56,12 @@ impl Monitor {
             last.started = Some(Instant::now());
         }
         last.health.clone()
+    }
+
+    /// Why `smartctl` has never told the health, if it has said so.
+    pub(crate) fn error(&self) -> Option<String> {
+        let last = self.lock();
+        last.error.clone().filter(|_| last.health.is_none())
     }
 
     fn read(&self, device: &Path) {
@@ -65,10 +72,14 @@ impl Monitor {
             .arg(device);
         let output = output(smartctl, TIMEOUT)
             .inspect_err(|error| tracing::debug!("smartctl {}: {error}", device.display()));
-        let health = output.ok().and_then(|output| parse(&output));
+        let output = output.unwrap_or_default();
         let mut last = self.lock();
         last.is_reading = false;
-        let Some(health) = health.filter(|_| last.device == device) else {
+        if last.device != device {
+            return;
+        }
+        let Some(health) = parse(&output) else {
+            last.error = parse_error(&output);
             return;
         };
         let warning = health.warning();
@@ -107,6 +118,14 @@ fn output(mut command: Command, timeout: Duration) -> io::Result<Vec<u8>> {
     child.kill().ok();
     child.wait()?;
     result
+}
+
+/// The first error that `smartctl` reports, unless it only says that the device is virtual.
+fn parse_error(output: &[u8]) -> Option<String> {
+    let all: Value = serde_json::from_slice(output).ok()?;
+    let mut messages = all["smartctl"]["messages"].as_array()?.iter();
+    let text = messages.find(|message| message["severity"] == "error")?["string"].as_str()?;
+    (!text.contains("Unable to detect device type")).then(|| text.to_owned())
 }
 
 /// `None` if the device reports no health.
@@ -183,6 +202,19 @@ mod tests {
         for none in ["", "[]", "usage: smartctl", r#"{"smartctl": {"exit_status": 2}}"#] {
             assert_eq!(parse(none.as_bytes()), None, "{none}");
         }
+    }
+
+    #[test]
+    fn the_reason_for_a_missing_health_is_read() {
+        let error = |severity: &str, text: &str| {
+            let all =
+                serde_json::json!({ "smartctl": { "messages": [{ "string": text, "severity": severity }] } });
+            parse_error(all.to_string().as_bytes())
+        };
+        let raid = "Smartctl open device: /dev/sda failed: DELL or MegaRaid controller, please try adding '-d megaraid,N'";
+        assert_eq!(error("error", raid).as_deref(), Some(raid));
+        assert_eq!(error("error", "/dev/vdb: Unable to detect device type"), None);
+        assert_eq!(error("information", "Device is in STANDBY mode, exit(2)"), None);
     }
 
     #[test]

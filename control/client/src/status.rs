@@ -34,6 +34,9 @@ pub struct DiskStatus {
     /// What the device reports about itself, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<DiskHealth>,
+    /// What `smartctl` says about a device whose health it cannot read, as behind a RAID controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_error: Option<String>,
     /// Its back end: `memory`, `null`, `file` or `block`.
     #[serde(default)]
     pub kind: String,

@@ -46,6 +46,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
     };
     if disk.kind == DiskKind::BlockDevice && !disk.absent {
         status.health = file_path(&disk.spec).and_then(|device| disk.monitor.health(device));
+        status.health_error = disk.monitor.error();
     }
     if let Some(record) = disk.uuid.and_then(|uuid| state.disks.get(&Disk(uuid))) {
         (status.capacity, status.class) = (record.bytes, record.class().into());

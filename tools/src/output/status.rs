@@ -578,11 +578,21 @@ fn disk_row(d: &DiskStatus) -> Vec<String> {
     ]
 }
 
+fn health_note(disk: &DiskStatus) -> Option<String> {
+    match &disk.health {
+        Some(health) => health.warning(),
+        None => Some(format!(
+            "its health is not watched: {}",
+            disk.health_error.as_ref()?
+        )),
+    }
+}
+
 fn disks_of_node(text: &mut Text, disks: &[DiskStatus]) {
     text.table(&DISK_HEADINGS, disks.iter().map(disk_row));
     let reason = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.reason.as_ref()?));
     text.notes(disks.iter().filter_map(reason));
-    let health = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, disk.health.as_ref()?.warning()?));
+    let health = |disk: &DiskStatus| Some(format!("{}: {}", disk.name, health_note(disk)?));
     text.notes(disks.iter().filter_map(health));
 }
 
@@ -607,7 +617,7 @@ fn disks_of_cluster(text: &mut Text, disks: &[DiskSummary]) {
             (false, true) if replicas > 0 => Some(format!("{replicas} replicas to move")),
             (false, _) => None,
         };
-        let health = disk.disk.health.as_ref().and_then(|health| health.warning());
+        let health = health_note(&disk.disk);
         let all = [disk.disk.reason.clone(), moves, disk.warning.clone(), health];
         let name = format!("{} {}", disk.node, disk.disk.name);
         all.into_iter()
