@@ -6,6 +6,7 @@
 
 mod cloud_hypervisor;
 mod messages;
+mod processor;
 mod qemu;
 
 use std::io::{self, Read, Write};
@@ -16,6 +17,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 pub use cloud_hypervisor::Frozen;
+use processor::Processor;
 use serde::{Deserialize, Serialize};
 
 use crate::jail::sockets;
@@ -46,52 +48,6 @@ pub struct Offer {
     hardware: Option<Hardware>,
     /// The processor that the guest sees, unless it is emulated or a named model.
     processor: Option<Processor>,
-}
-
-/// What `/proc/cpuinfo` says.
-#[derive(Debug, Serialize, Deserialize)]
-struct Processor {
-    model: String,
-    flags: Vec<String>,
-}
-
-impl Processor {
-    fn here() -> Self {
-        Processor::parse(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
-    }
-
-    fn parse(text: &str) -> Self {
-        let value = |wanted| {
-            let mut pairs = text.lines().filter_map(|line| line.split_once(':'));
-            pairs
-                .find(|(key, _)| key.trim() == wanted)
-                .map_or("", |(_, value)| value.trim())
-        };
-        Processor {
-            model: format!(
-                "{} family {} model {}",
-                value("vendor_id"),
-                value("cpu family"),
-                value("model")
-            ),
-            flags: value("flags").split_whitespace().map(str::to_owned).collect(),
-        }
-    }
-
-    /// Why a guest that has seen this processor cannot go on with another.
-    fn misfit(&self, other: &Processor) -> Option<String> {
-        let why = match self.flags.iter().find(|flag| !other.flags.contains(flag)) {
-            _ if self.model != other.model => format!(
-                "the processor is {}, and the guest's is {}",
-                other.model, self.model
-            ),
-            Some(flag) => format!("the processor lacks the feature {flag}"),
-            None => return None,
-        };
-        Some(format!(
-            "{why}; set `cpu` to a model that both nodes have, and start the VM again under QEMU"
-        ))
-    }
 }
 
 /// What the sender of a VM shares with its caller.
@@ -251,30 +207,4 @@ fn with_timeouts(stream: UnixStream) -> io::Result<UnixStream> {
 /// Copies until the end of `from`. Returns the number of bytes.
 fn pump(from: impl Read, to: &mut dyn Write) -> io::Result<u64> {
     io::copy(&mut io::BufReader::with_capacity(BUFFER, from), to)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_guest_moves_only_to_its_model_of_processor_with_all_its_features() {
-        let processor = |model, flags| {
-            Processor::parse(&format!(
-                "vendor_id\t: AuthenticAMD\ncpu family\t: 25\nmodel name\t: EPYC\nmodel\t\t: {model}\nflags\t\t: {flags}\n"
-            ))
-        };
-        let seen = processor(1, "fpu avx2");
-        assert_eq!(seen.misfit(&processor(1, "fpu sse avx2")), None);
-        assert!(
-            seen.misfit(&processor(1, "fpu"))
-                .unwrap()
-                .contains("lacks the feature avx2")
-        );
-        assert!(
-            seen.misfit(&processor(17, "fpu avx2"))
-                .unwrap()
-                .contains("family 25 model 17")
-        );
-    }
 }
