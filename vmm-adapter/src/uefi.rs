@@ -9,8 +9,8 @@ use crate::{VmSpec, VmmError, VmmKind};
 
 /// Where descriptions are. One of the first directory replaces another of the same name.
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
-/// Features that rule a firmware out. Our machines have no SMM, SEV or TDX, and enrolled keys refuse unsigned systems.
-const UNWANTED: [&str; 4] = ["requires-smm", "enrolled-keys", "amd-sev-es", "intel-tdx"];
+/// Features that rule a firmware out. Our machines have no SMM or TDX, and enrolled keys refuse unsigned systems.
+const UNWANTED: [&str; 3] = ["requires-smm", "enrolled-keys", "intel-tdx"];
 
 /// A firmware in two parts.
 #[derive(Debug, PartialEq, Eq)]
@@ -140,7 +140,8 @@ mod tests {
             std::fs::write(dir.join(name), text.to_string()).unwrap();
         };
         describe(&all, "40-secure.json", "secure", "requires-smm");
-        describe(&all, "60-plain.json", "plain", "acpi-s3");
+        // This feature says what the firmware supports, not what it needs.
+        describe(&all, "60-plain.json", "plain", "amd-sev-es");
         std::fs::write(all.join("50-broken.json"), "{").unwrap();
         let found = || find_in(&[&own, &all]).unwrap().code;
         assert_eq!(found(), all.join("plain"));
