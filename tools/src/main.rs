@@ -137,6 +137,10 @@ fn main() -> ExitCode {
         Err(error) => return usage(&error),
     };
     log::start(&command.log());
+    if unibody_client::child::is_child() {
+        // It can do its work anyway, and its error output is reserved for its result.
+        unibody_vmm_adapter::reset_oom_score().ok();
+    }
     spdk.install();
     // This path is also valid after an upgrade has replaced the file.
     unibody_control::set_program("/proc/self/exe".into());

@@ -42,7 +42,7 @@ pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
 pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
-pub use process::Process;
+pub use process::{Process, reset_oom_score};
 pub use qemu::Qemu;
 pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 use serde::{Deserialize, Serialize};

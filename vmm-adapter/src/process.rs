@@ -128,6 +128,26 @@ pub(crate) fn parse_stat(stat: &str) -> Option<(char, Process)> {
     Some((state, Process { pid, start_ticks }))
 }
 
+/// Whether the kernel spares this process when memory runs out, as the package arranges for a node. Children inherit that.
+fn is_spared() -> bool {
+    std::fs::read_to_string("/proc/self/oom_score_adj").is_ok_and(|score| score.starts_with('-'))
+}
+
+/// Makes only system calls.
+fn stop_being_spared() -> io::Result<()> {
+    let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())?;
+    rustix::io::write(&score, b"0")?;
+    Ok(())
+}
+
+/// Lets the kernel kill this process for want of memory as readily as any other. For the children of a node.
+///
+/// # Errors
+/// The kernel has refused that.
+pub fn reset_oom_score() -> io::Result<()> {
+    if is_spared() { stop_being_spared() } else { Ok(()) }
+}
+
 /// A step of a new process between fork and exec.
 ///
 /// # Safety
@@ -148,14 +168,18 @@ pub(crate) fn spawn_detached(
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?);
+    let is_spared = is_spared();
     // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe calls are allowed and no lock
     // or allocation of another thread may be relied on. The closure makes the system calls setsid, open, read, write, close
     // and close_range, which only sets flags.
-    // The path is a constant that ends in a zero, and the buffer is on the stack. Error numbers become io::Errors, which does
+    // The paths are constants that end in a zero, and the buffer is on the stack. Error numbers become io::Errors, which does
     // not allocate. `BeforeExec` promises the same.
     unsafe {
         command.pre_exec(move || {
             rustix::process::setsid()?;
+            if is_spared {
+                stop_being_spared()?;
+            }
             let stat = rustix::fs::open(c"/proc/self/stat", OFlags::RDONLY, Mode::empty())?;
             let mut text = [0; STAT_BYTES_MAX];
             let length = rustix::io::read(&stat, &mut text)?;

@@ -4,6 +4,14 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+/// Set for the children of a node.
+const MARK: &str = "UNIBODY_CHILD";
+
+/// Whether a node has started this process.
+pub fn is_child() -> bool {
+    std::env::var_os(MARK).is_some()
+}
+
 /// A command whose input and errors are pipes. It inherits neither the node's settings and token, nor its socket to systemd.
 pub fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
@@ -14,6 +22,7 @@ pub fn command(program: &Path) -> Command {
     }
     command
         .arg0("unibody")
+        .env(MARK, "1")
         .stdin(Stdio::piped())
         .stderr(Stdio::piped());
     command

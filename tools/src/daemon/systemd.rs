@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use unibody_client::vm_host::VmHost;
 use unibody_jobs::host::Host;
+use unibody_vmm_adapter::VmSpec;
 
 /// The variable in which the unit passes its name.
 const UNIT_ENV: &str = "UNIBODY_UNIT";
@@ -19,6 +20,10 @@ const UNIT_ENV: &str = "UNIBODY_UNIT";
 const STOP_VMS: &str = "/run/unibody-stop-vms";
 /// Time that a stop may need besides the wait for guests: to finish starts, kill VMs and close the disks.
 const STOP_RESERVE: Duration = Duration::from_secs(180);
+/// What a VMM may take beside its guest's memory and an eighth of that. An emulating QEMU keeps 1 GiB of translated code.
+const VMM_BYTES: u64 = 2 << 30;
+/// The threads that a VMM may have, and those for each virtual CPU.
+const VMM_THREADS: (u64, u64) = (512, 8);
 
 fn notify(message: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
@@ -49,12 +54,15 @@ pub(crate) fn is_ready() {
     notify("READY=1");
 }
 
-/// Moves the process of a VM into a scope of its own, if the node is a service. If that fails the VM stays in the service's
+/// Moves the process of a VM into a scope of its own with bounds on memory and threads, if the node is a service. If that fails the VM stays in the service's
 /// control group, where `KillMode=process` protects it.
-pub(crate) fn move_to_scope(vm: &str, pid: u32) {
+pub(crate) fn move_to_scope(spec: &VmSpec, pid: u32) {
     let Ok(unit) = std::env::var(UNIT_ENV) else {
         return;
     };
+    let (vm, memory) = (&spec.name, spec.memory.0);
+    let memory_max = memory.saturating_add(memory / 8 + VMM_BYTES);
+    let threads_max = VMM_THREADS.0 + VMM_THREADS.1 * u64::from(spec.vcpus);
     let mut command = Command::new("busctl");
     command
         .args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"])
@@ -65,10 +73,12 @@ pub(crate) fn move_to_scope(vm: &str, pid: u32) {
             &format!("unibody-vm-{vm}-{pid}.scope"),
             "fail",
         ])
-        .arg("5")
+        .arg("7")
         .args(["PIDs", "au", "1", &pid.to_string()])
         .args(["Description", "s", &format!("Unibody VM {vm}")])
         .args(["Slice", "s", "machine.slice"])
+        .args(["MemoryMax", "t", &memory_max.to_string()])
+        .args(["TasksMax", "t", &threads_max.to_string()])
         .args(["CollectMode", "s", "inactive-or-failed"])
         // Units stop in reverse order, so systemd signals the VMM only after the node has ended.
         .args(["Before", "as", "1", &unit])

@@ -92,6 +92,8 @@ fn install(machine: &mut Machine) {
     machine.run("zgrep ssh /usr/share/man/man1/unibody-vm-create.1.gz");
     machine.run("zgrep maintainers /usr/share/doc/unibody/changelog.Debian.gz");
     machine.run("bash -ec '. /usr/share/bash-completion/completions/unibody; complete -p unibody'");
+    machine.run("grep -F '[advise]' /sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    machine.run("perl -e 'do q(/etc/needrestart/conf.d/unibody.conf); exit !grep { q(unibody.service) =~ $_ } keys %{$nrconf{override_rc}}'");
     machine.run("echo UNIBODY_SHUTDOWN_TIMEOUT=40 >>/etc/unibody/environment");
     retry(|| machine.0.must("ip address show eth1 | grep 10.0.0.1", TIMEOUT));
     for command in [
@@ -120,7 +122,12 @@ fn start_vms(machine: &mut Machine) {
         machine.wait_for(vm, "wrote");
         let scope = format!("grep . /sys/fs/cgroup/machine.slice/unibody-vm-{vm}-*.scope/cgroup.procs");
         retry(|| machine.0.must(&scope, TIMEOUT));
+        let bounds = format!("cat /sys/fs/cgroup/machine.slice/unibody-vm-{vm}-*.scope/$bound.max");
+        let bounds = machine.run(&format!("for bound in memory pids; do {bounds}; done | xargs"));
+        assert_eq!(bounds, format!("{} 520", (72u64 << 20) + (2 << 30)));
     }
+    let scores = format!("for pid in $({NODE}; {VMMS}); do cat /proc/$pid/oom_score_adj; done | xargs");
+    assert_eq!(machine.run(&scores), "-900 0 0");
 }
 
 /// The tiny guest has no network driver, so a namespace on the bridge of its tap sends in its place. The other end of `eth1`

@@ -34,6 +34,16 @@ const FILES: &[(&str, &str, &str)] = &[
         "644",
     ),
     (
+        "tools/packaging/needrestart/unibody.conf",
+        "etc/needrestart/conf.d",
+        "644",
+    ),
+    (
+        "tools/packaging/tmpfiles/unibody.conf",
+        "usr/lib/tmpfiles.d",
+        "644",
+    ),
+    (
         "tools/monitoring/prometheus-rules.yml",
         "usr/share/unibody",
         "644",

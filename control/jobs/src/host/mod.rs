@@ -56,7 +56,7 @@ pub struct Host {
     is_stopping: AtomicBool,
     /// The guests that have lost their VMM in a move.
     frozen: Mutex<BTreeMap<String, Frozen>>,
-    on_start: fn(&str, u32),
+    on_start: fn(&VmSpec, u32),
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -81,8 +81,8 @@ impl Host {
         }
     }
 
-    /// Has `on_start` called with the name and the process id of each VM that is started.
-    pub fn on_start(mut self, on_start: fn(&str, u32)) -> Self {
+    /// Has `on_start` called with the specification and the process id of each VM that is started.
+    pub fn on_start(mut self, on_start: fn(&VmSpec, u32)) -> Self {
         self.on_start = on_start;
         self
     }
@@ -313,7 +313,7 @@ impl VmHost for Host {
         let start = || {
             let started = adapter.start(&spec)?;
             self.set_paused(&spec.name, false);
-            (self.on_start)(&spec.name, started.process.pid);
+            (self.on_start)(&spec, started.process.pid);
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();

@@ -44,8 +44,10 @@ impl Host {
         let (before, mut frozen) = (self.pid(name), lock(&self.frozen).remove(name));
         let outcome = step(&mut frozen);
         lock(&self.frozen).extend(frozen.map(|frozen| (name.to_owned(), frozen)));
-        if let Some(pid) = self.pid(name).filter(|pid| Some(*pid) != before) {
-            (self.on_start)(name, pid);
+        if let Some(pid) = self.pid(name).filter(|pid| Some(*pid) != before)
+            && let Ok(spec) = self.root.spec(name)
+        {
+            (self.on_start)(&spec, pid);
         }
         outcome.map_err(|error| chain(&error))
     }
@@ -118,7 +120,7 @@ impl VmMover for Host {
         remove(&self.notices_file(name))?;
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
-                (self.on_start)(name, pid)
+                (self.on_start)(&vm.spec, pid)
             })?)
         };
         let loaded = self.services.start(
