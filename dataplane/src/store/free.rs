@@ -7,8 +7,7 @@
 
 use super::codec::{ChunkState, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
-use super::quarantine::Reclaim;
+use super::ops::{Reclaim, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;

@@ -357,7 +357,7 @@ impl Store {
             Some(Request::Flush) => self.begin_flush(i),
             Some(Request::Confirm) => self.end(i, Reply::Done, out),
             Some(Request::Digest { .. }) => self.go_on_digest(i, out),
-            Some(Request::Install { .. }) if self.ops[i].reclaim == quarantine::Reclaim::Running => {
+            Some(Request::Install { .. }) if self.ops[i].reclaim == ops::Reclaim::Running => {
                 self.journal_reclaiming(i, out)
             }
             Some(Request::Install { .. }) => self.begin_install(i, out),

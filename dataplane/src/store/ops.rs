@@ -8,7 +8,6 @@
 //! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
-use super::quarantine::Reclaim;
 use crate::ids::{BlockMask, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
@@ -67,6 +66,15 @@ pub(super) enum Early {
     /// `found` has the CRC-32U of the blocks of `slot`.
     Read,
     Over,
+}
+
+/// Whether an install frees a quarantined slot for itself (`quarantine.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reclaim {
+    No,
+    Running,
+    /// It may take the last free slot.
+    Done,
 }
 
 /// One operation.

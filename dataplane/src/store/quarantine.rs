@@ -5,17 +5,8 @@
 
 use super::codec::Record;
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{Reclaim, Step};
 use super::{Effect, Failure, Store};
-
-/// Whether an install frees a quarantined slot for itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reclaim {
-    No,
-    Running,
-    /// It may take the last free slot.
-    Done,
-}
 
 impl Store {
     /// Begins to free a quarantined slot for an operation that has found none. Returns false if it has to be refused.

@@ -2,7 +2,7 @@
 //! record. Without a reserve, neither would be possible on a full disk.
 
 use super::Store;
-use super::quarantine::Reclaim;
+use super::ops::Reclaim;
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::replica::{Cover, Request};
 
