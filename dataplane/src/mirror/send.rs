@@ -150,6 +150,8 @@ impl Mirror {
         match pending.purpose {
             Purpose::Nothing | Purpose::Drop | Purpose::Tell => {}
             Purpose::Seal => match reply {
+                // The driver is about to report it down, and waits until it has no request.
+                Some(Reply::Sealed(_)) if self.disks[d].abandoned => {}
                 // The generation has changed since: the disk has to be sealed again.
                 Some(Reply::Sealed(_)) if pending.generation != self.versions.generation() => {
                     self.seal(d, out)

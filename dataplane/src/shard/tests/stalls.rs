@@ -76,6 +76,22 @@ fn a_disk_is_used_again_after_a_stall_of_less_than_30_s() {
     assert!(stalling.stall(35_000));
 }
 
+/// With a steady load on the disk, the volume would never find it without requests.
+#[test]
+fn a_seal_that_is_answered_after_a_stall_does_not_end_it() {
+    let mut stalling = Stalling::new();
+    stalling.faults.add(Rule::always(Kinds::ALL, Fault::Stuck));
+    let shard = &mut stalling.served.scene.shard;
+    shard.end_route(VOLUME, up(0, 1).uuid, |_| true);
+    shard.connect(VOLUME);
+    stalling.pass(7_000);
+    stalling.faults.clear();
+    (0..20).for_each(|_| _ = stalling.served.scene.shard.turn());
+    assert!(stalling.lost_replicas() > 0);
+    stalling.pass(3_000);
+    assert_eq!(stalling.lost_replicas(), 0);
+}
+
 /// Its replicas would otherwise stay stale for ever.
 #[test]
 fn a_disk_that_stalls_again_and_again_is_silent() {
