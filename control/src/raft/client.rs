@@ -14,7 +14,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot, Vote};
 use unibody_state::{FORMAT_OLDEST, NodeId};
 
-use super::elections::{Elections, PAUSE_MAX};
+use super::elections::{Elections, PAUSE_MAX, is_early};
 use super::net::{Call, CallError, Peers, Reply};
 use super::store::format_of;
 use super::{Contact, Types};
@@ -95,7 +95,9 @@ impl RaftNetwork<Types> for Client {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<NodeId>> {
+        let asked = rpc.vote;
         let expect_reply = |reply| match reply {
+            Reply::Append(AppendEntriesResponse::HigherVote(vote)) if is_early(&vote, &asked) => None,
             Reply::Append(response) => Some(response),
             _ => None,
         };
@@ -104,8 +106,9 @@ impl RaftNetwork<Types> for Client {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<NodeId>, option: RPCOption) -> Rpc<VoteResponse<NodeId>> {
+        let asked = rpc.vote;
         let expect_reply = |reply| match reply {
-            Reply::Vote(response) => Some(response),
+            Reply::Vote(response) if !is_early(&response.vote, &asked) => Some(response),
             _ => None,
         };
         self.rpc(Call::Vote(rpc), option, expect_reply).await
@@ -131,7 +134,9 @@ impl RaftNetwork<Types> for Client {
             reply = sending => reply,
         };
         match reply {
-            Ok(Reply::Snapshot { vote }) => Ok(SnapshotResponse { vote }),
+            Ok(Reply::Snapshot { vote: theirs }) if !is_early(&theirs, &vote) => {
+                Ok(SnapshotResponse { vote: theirs })
+            }
             Ok(_) => Err(StreamingError::Network(NetworkError::new(&io::Error::other(
                 "the peer did not accept the snapshot",
             )))),

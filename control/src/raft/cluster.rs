@@ -37,7 +37,7 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A node's part in the cluster, from its start until [`Cluster::stop`] or drop.
 pub struct Cluster {
-    core: Arc<Core>,
+    pub(super) core: Arc<Core>,
     runtime: Option<Runtime>,
     /// When this node last got a lease.
     leased: tokio::sync::watch::Sender<Option<Instant>>,

@@ -24,6 +24,15 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The shortest pause of a candidate that cannot win.
 const HOPELESS_MIN: Duration = Duration::from_millis(500);
 
+/// Whether a peer's vote is for a later term of the node that has `asked`, and so one that it has collected early.
+///
+/// Raft must not see such a vote. If it has won the earlier term after all, it would take the vote for its own, and neither lead nor step
+/// down. The peer's next election ends that term instead.
+pub(super) fn is_early(vote: &Vote<NodeId>, asked: &Vote<NodeId>) -> bool {
+    let (theirs, ours) = (vote.leader_id, asked.leader_id);
+    !vote.committed && theirs.node_id == ours.node_id && theirs.term > ours.term
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pause {
     length: Duration,

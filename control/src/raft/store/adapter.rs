@@ -2,6 +2,7 @@
 //! on the file is repeated until it succeeds.
 
 use std::fmt::Debug;
+use std::time::Instant;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage, RaftStateMachine, Snapshot};
 use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StoredMembership, Vote};
@@ -57,14 +58,16 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> RaftResult<()> {
         let vote = *vote;
-        let write = move |store: &Store| store.put("vote", &vote, Durability::Immediate);
-        let began = std::time::Instant::now();
+        let write = move |store: &Store| {
+            let began = Instant::now();
+            store
+                .put("vote", &vote, Durability::Immediate)
+                .map(|()| began.elapsed())
+        };
         self.0.elections.saving();
-        self.0.retry(write, |e| StorageIOError::write_vote(e)).await?;
-        self.0.elections.saved(&vote, began.elapsed());
-        self.0
-            .slow_writes
-            .note(began.elapsed(), std::time::Instant::now());
+        let took = self.0.retry(write, |e| StorageIOError::write_vote(e)).await?;
+        self.0.elections.saved(&vote, took);
+        self.0.slow_writes.note(took, Instant::now());
         Ok(())
     }
 

@@ -489,6 +489,33 @@ fn a_leader_is_elected_although_votes_take_long_to_save() {
     });
 }
 
+/// The leader has won its term although a voter had already given it its vote for the next one.
+#[test]
+fn a_vote_for_the_leaders_next_term_does_not_leave_the_cluster_without_a_leader() {
+    let cuts = Cuts::default();
+    let members = cluster_with(FORMAT, 3, &cuts);
+    let first = leader(&members);
+    let (winner, voter) = (&members[first], &members[(first + 1) % 3]);
+    wait_equal(&members);
+    let (raft, term) = (&voter.up().core.raft, winner.status().term);
+    // This lasts until it has saved a vote.
+    raft.runtime_config().elect(false);
+    cuts.cut(winner.id(), voter.id());
+    let last = openraft::LogId::new(openraft::CommittedLeaderId::new(term + 1, winner.id()), 0);
+    let early = openraft::raft::VoteRequest::new(openraft::Vote::new(term + 1, winner.id()), Some(last));
+    // It grants no vote soon after a heartbeat.
+    wait_until("the vote is granted", || {
+        let response = voter.up().runtime().block_on(raft.vote(early.clone()));
+        response.unwrap().vote_granted
+    });
+    cuts.heal();
+    wait_until("a later term has a leader", || {
+        let all = || members.iter().map(Member::status);
+        all().all(|status| status.term > term && status.leader.is_some())
+    });
+    propose(voter, &add_disk(voter, 1));
+}
+
 #[test]
 fn five_voters_tolerate_the_loss_of_two() {
     let mut members = cluster(5);
