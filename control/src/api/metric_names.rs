@@ -109,8 +109,8 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("volume_connected", Gauge, "1 if a guest's VMM is connected, otherwise 0."),
     ("volume_connections", Counter, "Accepted connections of VMMs."),
     ("volume_data_bytes", Gauge, "Data of a coded volume."),
-    ("volume_errors_io", Counter, "Requests that failed because no valid replica could be read."),
     ("volume_discards_ignored", Counter, "Discarded extents that may have kept their space. Another trim frees them."),
+    ("volume_errors_io", Counter, "Requests that failed because no valid replica could be read."),
     ("volume_errors_no_space", Counter, "Requests that failed because no disk had room."),
     ("volume_errors_timeout", Counter, "Requests that made no progress before the timeout, and failed."),
     ("volume_extents_lifted", Counter, "Extents that were copied from stripes into mirrors."),
@@ -174,14 +174,15 @@ const RENAMED: &[(&str, &str, Unit)] = &[
 pub(super) const WITHOUT_ALIAS: &[&str] = &[
     "disk_device_operations",
     "vm_cpu_us",
-    "volume_reads",
-    "volume_writes",
-    "volume_flushes",
     "volume_bytes_read",
     "volume_bytes_written",
-    "volume_read_us",
-    "volume_write_us",
+    "volume_discards_ignored",
     "volume_flush_us",
+    "volume_flushes",
+    "volume_read_us",
+    "volume_reads",
+    "volume_write_us",
+    "volume_writes",
 ];
 
 /// The unit in which the code counts.
