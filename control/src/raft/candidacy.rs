@@ -14,13 +14,13 @@ use super::net::{Call, Reply};
 impl Core {
     /// Begins an election with votes that are saved already, whenever one has come too late.
     pub(super) async fn stand_again(self: Arc<Self>) {
-        let mut late = self.elections.late.subscribe();
+        let mut late = self.store.elections.late.subscribe();
         while late.changed().await.is_ok() {
             let request = late.borrow_and_update().clone();
             let (Some(request), Some((vote, voters))) = (request, self.candidacy().await) else {
                 continue;
             };
-            self.elections.begin_pause();
+            self.store.elections.begin_pause();
             let ahead = VoteRequest {
                 vote: Vote::new(vote.leader_id.term + 1, self.identity.node),
                 ..request

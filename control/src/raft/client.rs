@@ -160,16 +160,21 @@ mod tests {
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
 
-    struct Answering;
+    /// A node that has given this vote.
+    struct Voter(Vote<NodeId>);
 
-    impl Serve for Answering {
-        async fn serve(&self, _: NodeId, _: Call, _: Vec<u8>) -> Reply {
-            Reply::Index(7)
+    impl Serve for Voter {
+        async fn serve(&self, _: NodeId, call: Call, _: Vec<u8>) -> Reply {
+            match call {
+                Call::Append { .. } => Reply::Append(AppendEntriesResponse::HigherVote(self.0)),
+                Call::Vote(_) => Reply::Vote(VoteResponse::new(self.0, None, false)),
+                _ => Reply::Index(7),
+            }
         }
     }
 
-    #[tokio::test]
-    async fn a_node_is_reached_although_a_handshake_takes_longer_than_a_heartbeat() {
+    /// The client of node 1 for such a node, which waits before each handshake.
+    async fn client_of(vote: Vote<NodeId>, wait: Duration) -> Client {
         let [near, far] = [1, 2].map(|number| {
             Me::new(
                 NodeId(number),
@@ -191,12 +196,35 @@ mod tests {
             loop {
                 let (tcp, far) = (port.accept().await.unwrap().0, far.clone());
                 tokio::spawn(async move {
-                    tokio::time::sleep(2 * HEARTBEAT).await;
+                    tokio::time::sleep(wait).await;
                     let connection = far.accept(tcp, &[Purpose::Control]).await.ok()??;
-                    serve(connection, &far.keyring, Answering.into()).await.ok()
+                    serve(connection, &far.keyring, Voter(vote).into()).await.ok()
                 });
             }
         });
+        client
+    }
+
+    #[tokio::test]
+    async fn raft_sees_every_later_vote_but_one_for_its_own_node() {
+        let (vote, option) = (Vote::new_committed(4, NodeId(1)), || RPCOption::new(LIMIT));
+        for (candidate, is_seen) in [(1, false), (3, true)] {
+            let mut client = client_of(Vote::new(5, NodeId(candidate)), Duration::ZERO).await;
+            let heartbeat = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            let appended = client.append_entries(heartbeat, option()).await;
+            let voted = client.vote(VoteRequest::new(vote, None), option()).await;
+            assert_eq!([appended.is_ok(), voted.is_ok()], [is_seen; 2]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_is_reached_although_a_handshake_takes_longer_than_a_heartbeat() {
+        let client = client_of(Vote::default(), 2 * HEARTBEAT).await;
         let ask = || client.rpc(Call::Read, RPCOption::new(HEARTBEAT), Some);
         let answered = async { while !matches!(ask().await, Ok(Reply::Index(7))) {} };
         tokio::time::timeout(LIMIT, answered)

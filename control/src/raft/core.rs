@@ -27,7 +27,6 @@ use unibody_dataplane::wire::handshake::Counts;
 use unibody_state::NodeId;
 
 use super::client::Network;
-use super::elections::Elections;
 use super::error::ClusterError;
 use super::event_queue::Recorder;
 use super::join_progress::JoinProgress;
@@ -35,6 +34,7 @@ use super::lease::Leases;
 use super::links::Links;
 use super::net::Peers;
 use super::options::{Options, Timing};
+use super::overload::Overload;
 use super::processes::Process;
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::Status;
@@ -57,9 +57,9 @@ pub(super) struct Core {
     pub(super) identity: Identity,
     pub(super) options: Options,
     pub(super) views: watch::Receiver<Arc<View>>,
-    pub(super) elections: Elections,
     pub(super) leases: Mutex<Leases>,
     pub(super) links: Mutex<Links>,
+    pub(super) overload: Overload,
     /// Whether this node leaves the lead to others because of its links, or because it resigns.
     pub(super) steps_back: watch::Sender<bool>,
     pub(super) resigns: watch::Sender<bool>,
@@ -105,11 +105,10 @@ impl Core {
         let me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
         let peers = Arc::new(Peers::new(me.clone(), options.gate.clone()));
         let (sender, views) = watch::channel(Arc::new(View::new(&machine, Changes::default())));
-        let elections = store.elections.clone();
         let raft = Raft::new(
             identity.node,
             Arc::new(config(&options.timing)?),
-            Network(Arc::clone(&peers), elections.clone()),
+            Network(Arc::clone(&peers), store.elections.clone()),
             LogStore(store.clone()),
             MachineStore::new(store.clone(), machine, sender),
         )
@@ -139,12 +138,12 @@ impl Core {
             peers,
             me,
             links: Mutex::new(Links::new(identity.node)),
+            overload: Overload::default(),
             steps_back: watch::Sender::default(),
             resigns: watch::Sender::default(),
             identity,
             options,
             views,
-            elections,
             leases: Mutex::default(),
             formats: Mutex::default(),
             dead_nodes: Mutex::default(),
@@ -228,10 +227,12 @@ impl Core {
     async fn lead_only_while_able(self: Arc<Self>) {
         let mut troubles = self.store.troubles();
         let mut steps_back = self.steps_back.subscribe();
-        let mut pause = self.elections.pause.subscribe();
+        let mut pause = self.store.elections.pause.subscribe();
         loop {
             let left = pause.borrow_and_update().left(Instant::now());
-            let is_able = troubles.borrow_and_update().is_none() & !*steps_back.borrow_and_update();
+            troubles.mark_unchanged();
+            steps_back.mark_unchanged();
+            let is_able = self.is_able();
             let raft = self.raft.runtime_config();
             raft.heartbeat(is_able);
             raft.elect(is_able && left.is_zero());

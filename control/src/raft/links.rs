@@ -33,6 +33,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(1800);
 /// How long the report of a node counts, at the shortest interval between probes.
 const FRESH: Duration = Duration::from_secs(4);
 
+/// How long a node's word that it is starved explains its silence, and how long the operator is told of a probe that was excused so.
+const STARVED_FOR: Duration = Duration::from_secs(30);
+
 /// A node leaves the lead to a better connected voter after this time: until then that voter may not have noticed a node
 /// that has died.
 const YIELD_AFTER: Duration = Duration::from_secs(2);
@@ -96,6 +99,9 @@ pub(super) struct Report {
     pub(super) incarnation: u128,
     /// Its store works, so it can vote and lead.
     pub(super) is_able: bool,
+    /// It lacks processor time, so it may answer late.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_starved: bool,
     /// Its links that are not good.
     pub(super) verdicts: BTreeMap<NodeId, Verdict>,
 }
@@ -195,6 +201,10 @@ pub(super) struct Links {
     links: BTreeMap<NodeId, Link>,
     /// Since when another voter has been better connected.
     second_since: Option<Instant>,
+    /// This node lacks processor time.
+    pub(super) is_starved: bool,
+    /// When that last excused a probe.
+    excused: Option<Instant>,
 }
 
 impl Links {
@@ -203,6 +213,8 @@ impl Links {
             me,
             links: BTreeMap::new(),
             second_since: None,
+            is_starved: false,
+            excused: None,
         }
     }
 
@@ -236,13 +248,20 @@ impl Links {
         link.report = Some((report, now));
     }
 
-    /// Takes the outcome of a probe.
+    /// Takes the outcome of a probe. One that is late or missing says nothing about the link while either node is starved.
     pub(super) fn probed(&mut self, to: NodeId, outcome: Outcome, now: Instant) {
         let last_times = (self.links.values()).filter_map(|link| link.outcomes.back()?.1.time());
         let quickest = last_times.min();
         let Some(link) = self.links.get_mut(&to) else {
             return;
         };
+        let is_other_starved = (link.report.as_ref())
+            .is_some_and(|(report, at)| report.is_starved && now.duration_since(*at) < STARVED_FOR);
+        let is_late = outcome != Outcome::Refused && outcome.time().is_none_or(|time| time > SLOW.1);
+        if is_late && (self.is_starved || is_other_starved) {
+            self.excused = self.is_starved.then_some(now).or(self.excused);
+            return;
+        }
         if link.outcomes.len() == WINDOW {
             link.outcomes.pop_front();
         }
@@ -251,6 +270,12 @@ impl Links {
             Some(trouble) => link.fail(trouble, now),
             None => link.recover(outcome.time().is_some(), now),
         }
+    }
+
+    /// Whether this node's lack of processor time has lately made a probe late.
+    pub(super) fn is_overloaded(&self, now: Instant) -> bool {
+        self.excused
+            .is_some_and(|at| now.duration_since(at) < STARVED_FOR)
     }
 
     /// This node's verdicts.

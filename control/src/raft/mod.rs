@@ -9,7 +9,8 @@
 //!   copy, by its `processes`
 //! * `net`, `frame`: messages between nodes, over connections that `crate::trust` has
 //!   authenticated; `client`: Raft's use of them; `names`: addresses
-//! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that
+//! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that; `overload`: tells a
+//!   lack of processor time from a bad link
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
 //! * `recorder`: proposes this node's events in batches, from `event_queue`
 //!
@@ -45,6 +46,7 @@ mod membership;
 mod names;
 mod net;
 mod options;
+mod overload;
 mod probe;
 mod processes;
 pub(crate) mod proposals;

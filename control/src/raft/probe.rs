@@ -1,7 +1,8 @@
 //! Probes the links to the other nodes, and acts on what `links` concludes from that.
 //!
 //! A probe opens a new connection, as a node must after any fault. It exchanges a small message and then a large one.
-//! Both carry the sender's verdicts. A sick node does not lead or ask for votes, and gets no votes and no lease.
+//! Both carry the sender's verdicts. A handshake costs more than all else that an idle node does, so while a link is flawless, most
+//! probes only send the large message over the last connection. A sick node does not lead or ask for votes, and gets no votes and no lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -17,6 +18,7 @@ use super::frame::Link;
 use super::lease::LEASE;
 use super::links::{Links, Map, Outcome, Proving, Report, Trouble, Verdict};
 use super::net::{Call, DialError, Reply, exchange};
+use crate::trust::{Proof, Stream};
 
 /// The first format of the control state whose nodes all answer probes.
 const FORMAT_WITH_PROBES: u32 = FORMAT_WITH_VERIFICATION;
@@ -24,8 +26,14 @@ const FORMAT_WITH_PROBES: u32 = FORMAT_WITH_VERIFICATION;
 const LARGE: usize = 20_000;
 /// Timeout for each half of a probe. It allows for the loss of one SYN, which is sent again after a second.
 const TIMEOUT: Duration = Duration::from_millis(1500);
+/// A link is flawless after so many probes in a row that were too quick for TCP to have sent anything twice.
+const FLAWLESS: (u32, Duration) = (6, Duration::from_millis(100));
+/// Of so many probes of a flawless link, one opens a new connection.
+const PROBES_PER_CONNECTION: u32 = 20;
 /// Pause between two looks at the verdicts.
 const TICK: Duration = Duration::from_millis(200);
+
+type Connection = (Proof, Link<Stream>);
 
 impl Core {
     fn links(&self) -> MutexGuard<'_, Links> {
@@ -79,8 +87,11 @@ impl Core {
         for &voter in &voters {
             let core = Arc::clone(&self);
             probes.spawn(async move {
-                let is_reached =
-                    voter == me || matches!(core.probe(voter).await, None | Some(Outcome::Answered(_)));
+                let is_reached = voter == me
+                    || matches!(
+                        core.probe(voter, &mut None).await,
+                        None | Some(Outcome::Answered(_))
+                    );
                 is_reached.then_some(voter)
             });
         }
@@ -101,8 +112,16 @@ impl Core {
     /// Keeps a task for each link, and publishes what they find.
     pub(super) async fn watch_links(self: Arc<Self>) {
         let mut tasks: BTreeMap<NodeId, JoinHandle<()>> = BTreeMap::new();
-        let mut told = BTreeSet::new();
+        let (mut told, mut was_overloaded) = (BTreeSet::new(), false);
         loop {
+            self.links().is_starved = self.overload.is_starved(Instant::now());
+            let overload = self.overload_notice();
+            if !std::mem::replace(&mut was_overloaded, overload.is_some())
+                && let Some(text) = overload
+            {
+                tracing::warn!("{text}");
+                self.record(EventKind::Link, &self.options.name, text);
+            }
             let state = Arc::clone(&self.view().state);
             let mut nodes: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
             nodes.retain(|node| *node != self.identity.node && state.format >= FORMAT_WITH_PROBES);
@@ -151,33 +170,65 @@ impl Core {
         let sick = self.ask(Proving::Bad, |map| map.is_sick()).then(|| {
             format!("{me} has good links to too few nodes: the others go on without it, and take over its volumes and VMs as if it were down")
         });
-        links.chain(sick).collect()
+        links.chain(sick).chain(self.overload_notice()).collect()
+    }
+
+    fn overload_notice(&self) -> Option<String> {
+        self.links().is_overloaded(Instant::now()).then(|| {
+            format!(
+                "{} is overloaded: it waits so long for a processor that it answers other nodes late. Move VMs off it, cap them with \
+                 `unibody vm limit NAME --cpu`, or stop other programs on its machine",
+                self.options.name
+            )
+        })
     }
 
     async fn watch_link(self: Arc<Self>, node: NodeId) {
+        let (mut kept, mut quick) = (None, 0u32);
         loop {
             let next = tokio::time::Instant::now() + self.links().interval();
-            if let Some(outcome) = self.probe(node).await {
-                self.links().probed(node, outcome, Instant::now());
+            let outcome = self.probe(node, &mut kept).await;
+            let is_quick = matches!(outcome, Some(Outcome::Answered(time)) if time < FLAWLESS.1);
+            quick = if is_quick { quick.wrapping_add(1) } else { 0 };
+            kept.take_if(|_| quick < FLAWLESS.0 || quick.is_multiple_of(PROBES_PER_CONNECTION));
+            if let Some(outcome) = outcome {
+                let mut links = self.links();
+                if !is_quick {
+                    links.is_starved = self.overload.is_starved(Instant::now());
+                }
+                links.probed(node, outcome, Instant::now());
             }
             tokio::time::sleep_until(next).await;
         }
     }
 
     /// Probes a link once. `None` if the node's address is not known: a name server that fails is no fault of the link.
-    async fn probe(&self, node: NodeId) -> Option<Outcome> {
+    /// `kept` has the connection of the last probe, if that is to be used, and gets that of this one.
+    async fn probe(&self, node: NodeId, kept: &mut Option<Connection>) -> Option<Outcome> {
         let (me, peers) = (self.identity.node, &self.peers);
         if !peers.is_open(me, node) || !peers.is_open(node, me) {
             return Some(Outcome::Silent);
         }
+        if let Some((proof, mut link)) = kept.take().filter(|(proof, _)| self.me.keyring.admits(proof)) {
+            match self.send_large(node, &mut link).await {
+                // The node may have been restarted.
+                Outcome::Refused => {}
+                // Only a small message can tell whether the size matters. The next probe sends one.
+                Outcome::LargeLost => return Some(Outcome::Silent),
+                answered => {
+                    *kept = Some((proof, link));
+                    return Some(answered);
+                }
+            }
+        }
         let address = peers.resolved_address(node, TIMEOUT).await?;
         let small = async {
-            let (_, mut link) = peers.dial(&address, Some(node)).await?;
+            let (proof, mut link) = peers.dial(&address, Some(node)).await?;
             self.exchange_reports(node, &mut link, 0).await?;
-            Ok(link)
+            Ok((proof, link))
         };
-        let mut link = match timeout(TIMEOUT, small).await.unwrap_or(Err(DialError::TimedOut)) {
-            Ok(link) => link,
+        let (proof, mut link) = match timeout(TIMEOUT, small).await.unwrap_or(Err(DialError::TimedOut)) {
+            Ok(connection) => connection,
             Err(error) => {
                 peers.skip_address(node, &address);
                 return Some(match error {
@@ -188,20 +239,24 @@ impl Core {
                 });
             }
         };
+        let outcome = self.send_large(node, &mut link).await;
+        *kept = Some((proof, link));
+        Some(outcome)
+    }
+
+    async fn send_large(&self, node: NodeId, link: &mut Link<Stream>) -> Outcome {
         let began = Instant::now();
-        Some(
-            match timeout(TIMEOUT, self.exchange_reports(node, &mut link, LARGE)).await {
-                Ok(Ok(())) => Outcome::Answered(began.elapsed()),
-                Ok(Err(_)) => Outcome::Refused,
-                Err(_) => Outcome::LargeLost,
-            },
-        )
+        match timeout(TIMEOUT, self.exchange_reports(node, link, LARGE)).await {
+            Ok(Ok(())) => Outcome::Answered(began.elapsed()),
+            Ok(Err(_)) => Outcome::Refused,
+            Err(_) => Outcome::LargeLost,
+        }
     }
 
     async fn exchange_reports(
         &self,
         node: NodeId,
-        link: &mut Link<crate::trust::Stream>,
+        link: &mut Link<Stream>,
         bytes: usize,
     ) -> std::io::Result<()> {
         let call = Call::Probe {
@@ -224,10 +279,13 @@ impl Core {
     }
 
     fn report(&self) -> Report {
+        self.overload.watch_this_thread();
+        let (is_able, links) = (self.store.trouble().is_none(), self.links());
         Report {
             incarnation: self.me.incarnation,
-            is_able: self.store.trouble().is_none(),
-            verdicts: self.links().verdicts(),
+            is_able,
+            is_starved: links.is_starved,
+            verdicts: links.verdicts(),
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Notices a system disk that takes long to make the log and votes durable.
 
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-
-use tokio::sync::watch;
 
 /// A disk is slow if so many writes in a row take longer than this.
 const SLOW: (u32, Duration) = (4, Duration::from_millis(500));
@@ -19,18 +18,18 @@ struct Run {
 
 /// The slow writes since the last quick one.
 #[derive(Clone, Default)]
-pub(super) struct SlowWrites(watch::Sender<Option<Run>>);
+pub(super) struct SlowWrites(Arc<Mutex<Option<Run>>>);
 
 impl SlowWrites {
     pub(super) fn note(&self, took: Duration, at: Instant) {
-        self.0.send_modify(|run| {
-            let count = run.map_or(1, |run| run.count.saturating_add(1));
-            *run = (took > SLOW.1).then_some(Run { count, took, at });
-        });
+        let mut run = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = run.map_or(1, |run| run.count.saturating_add(1));
+        *run = (took > SLOW.1).then_some(Run { count, took, at });
     }
 
     pub(super) fn notice(&self, dir: &Path, now: Instant) -> Option<String> {
-        let run = (*self.0.borrow()).filter(|run| run.count >= SLOW.0 && now < run.at + SHOWN)?;
+        let run = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let run = run.filter(|run| run.count >= SLOW.0 && now < run.at + SHOWN)?;
         Some(format!(
             "a write to {} takes {} ms, which delays changes, elections and failover: put it on a faster disk, or move other load off its disk",
             dir.display(),

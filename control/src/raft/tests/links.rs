@@ -68,6 +68,7 @@ impl Net {
                         let report = Report {
                             incarnation: self.incarnations[&sender],
                             is_able: self.unable != Some(sender),
+                            is_starved: self.nodes[&sender].is_starved,
                             verdicts: self.nodes[&sender].verdicts(),
                         };
                         self.nodes.get_mut(&receiver).unwrap().heard(sender, report, now);
@@ -310,4 +311,28 @@ fn a_voter_whose_store_fails_makes_no_majority() {
     net.unable = Some(NodeId(2));
     net.run(3, &around(3, Outcome::LargeLost));
     assert!(!net.is_sick(3) && !net.shuns(1, 3));
+}
+
+#[test]
+fn a_starved_node_is_named_and_its_links_are_not_blamed() {
+    let mut net = Net::new(3, 1);
+    let late = |from, to, random| match (from == 1 || to == 1, random % 3) {
+        (false, _) => QUICK,
+        (true, 0) => Outcome::Silent,
+        (true, 1) => Outcome::LargeLost,
+        (true, _) => Outcome::Answered(Duration::from_secs(1)),
+    };
+    let overloaded = |net: &Net| Vec::from_iter(net.nodes.values().map(|links| links.is_overloaded(net.now)));
+    net.nodes.get_mut(&NodeId(1)).unwrap().is_starved = true;
+    net.heal(2);
+    assert_eq!(overloaded(&net), [false; 3], "no harm was done yet");
+    net.run(120, &late);
+    assert_eq!(
+        (net.findings(), overloaded(&net)),
+        (vec![], vec![true, false, false])
+    );
+    assert!(!net.is_sick(1) && !net.shuns(2, 1) && net.avoided(2).is_empty());
+    net.nodes.get_mut(&NodeId(1)).unwrap().is_starved = false;
+    net.run(60, &late);
+    assert!(net.is_sick(1) && overloaded(&net) == [false; 3]);
 }
