@@ -44,6 +44,7 @@ mod volumes;
 mod fixtures;
 
 pub use error::NodeError;
+pub use network::interface_of;
 pub use program::set_program;
 pub use signals::stop_on_signals;
 pub use stream::Stream;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_client::text::size;
-use unibody_state::{FORMAT_WITH_KEYS, NodeId, State};
+use unibody_state::{FORMAT_WITH_KEYS, Nic, NodeId, State};
 
 /// Most names in one line.
 const NAMES_MAX: usize = 5;
@@ -67,6 +67,11 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
     let lacking = state
         .servers()
         .filter(|(node, _)| !reported.get(node).is_some_and(|status| status.has_wireguard));
+    let is_unlisted = |nic: &Nic| {
+        let network = nic.network().and_then(|name| state.networks.get(name));
+        nic.filter.addresses.is_empty() && network.is_some_and(|one| one.strict && one.subnet().is_none())
+    };
+    let unlisted = state.vms.iter().filter(|(_, vm)| vm.nics.iter().any(is_unlisted));
     let all = [
         (!is_upgraded && state.nodes.len() > 1).then(|| "nodes of older versions do not encrypt their traffic: upgrade all nodes".into()),
         keys.was_plain.then(|| "older versions have sent secrets unencrypted, and their join tokens do not expire: run `unibody cluster rotate`".into()),
@@ -78,7 +83,8 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
             format!("the tunnels of guests are not encrypted yet: that needs wireguard-tools and the kernel's module on {names}")
         }),
         networks(true, false).map(|names| format!("guests can impersonate each other in {names}: run `unibody network edit NAME --strict on`")),
-        networks(false, false).map(|names| format!("bridged networks are neither encrypted nor bound to addresses ({names}): use a VLAN for each group of guests")),
+        networks(false, false).map(|names| format!("bridged networks are neither encrypted nor bound to addresses ({names}): run `unibody network edit NAME --strict on`, or use a VLAN for each group of guests")),
+        some_of(unlisted.map(|(name, _)| name)).map(|names| format!("some guests can use any IP address in a strict bridged network ({names}): list their `addresses` with `unibody vm edit NAME`")),
     ];
     all.into_iter().flatten().collect()
 }

@@ -75,6 +75,11 @@ impl KvmSigns {
     }
 }
 
+/// What the accelerator `auto` means on this machine, and why.
+pub fn auto_accelerator() -> (Accel, String) {
+    KvmSigns::read().auto()
+}
+
 /// Whether `/dev/kvm` opens for reading and writing, or the reason why it does not.
 pub(crate) fn open_kvm() -> Result<(), String> {
     let device = File::options().read(true).write(true).open("/dev/kvm");

@@ -1,11 +1,17 @@
 //! Finds a VMM's program, by an environment variable or in PATH.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use crate::{VmmError, VmmKind};
+
+/// How long the version of a program is remembered.
+const VERSION_KEPT: Duration = Duration::from_secs(10);
 
 /// The program of one VMM.
 pub(crate) struct Binary {
@@ -49,8 +55,28 @@ impl Binary {
             .ok_or_else(|| missing(format!("no {} in PATH", self.name)))
     }
 
-    /// The first line of what `--version` prints.
+    /// The first line of what `--version` prints. Asking costs half as much as the start of a small VM, so the answer is kept for a
+    /// moment, unless the file changes. A script may run another program each time.
     pub(crate) fn version(&self, binary: &Path) -> Result<String, VmmError> {
+        type File = Option<(u64, i64, i64)>;
+        static KNOWN: Mutex<BTreeMap<PathBuf, (File, Instant, String)>> = Mutex::new(BTreeMap::new());
+        let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = binary
+            .metadata()
+            .ok()
+            .map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
+        if let Some((_, _, version)) = known()
+            .get(binary)
+            .filter(|(then, at, _)| *then == file && at.elapsed() < VERSION_KEPT)
+        {
+            return Ok(version.clone());
+        }
+        let version = self.ask_version(binary)?;
+        known().insert(binary.to_owned(), (file, Instant::now(), version.clone()));
+        Ok(version)
+    }
+
+    fn ask_version(&self, binary: &Path) -> Result<String, VmmError> {
         let output = Command::new(binary)
             .arg("--version")
             .stdin(Stdio::null())

@@ -7,25 +7,23 @@
 //! Cloud Hypervisor has no emulation. It needs KVM even where KVM is slow, and the user is told about that.
 
 use std::future::Future;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use cloud_hypervisor_client::apis::{DefaultApi, Error as ApiError};
-use cloud_hypervisor_client::models::{
-    ConsoleConfig, ConsoleMode, CpusConfig, DiskConfig, ImageType, MemoryConfig, NetConfig, PayloadConfig,
-    PlatformConfig, RngConfig, SerialConfig, VmConfig, VmInfo, VmRemoveDevice, VmState,
-};
+use cloud_hypervisor_client::models::{VmInfo, VmRemoveDevice, VmState};
 use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 
 use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
+use crate::cloud_hypervisor_config::{address, config, device_id, disk};
 use crate::jail::{self, Jail, sockets};
 use crate::lifecycle::{self, Launch};
 use crate::process::Process;
 use crate::runtime::{RuntimeRoot, VmDir};
-use crate::spec::{Accelerator, Layout, Slot};
+use crate::spec::Accelerator;
 use crate::{
     Accel, Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
     lost, terminal, uefi,
@@ -43,10 +41,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time from the start of the VMM until its API answers.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Most bytes of the answer to `vm.create`.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The smallest MTU that Cloud Hypervisor takes.
 const MTU_MIN: u16 = 1280;
-/// The PCI slot of the random number generator: the last, so that it is in the way of no disk that is added.
-const RNG_ADDRESS: u8 = 31;
 
 /// The adapter for Cloud Hypervisor.
 pub struct CloudHypervisor {
@@ -118,7 +116,7 @@ impl Vmm for CloudHypervisor {
         let process = launch(&dir, spec, None, |_, config| {
             jail::seal(&dir)?;
             let api = Api::new(&dir)?;
-            api.call("vm.create", |client| client.create_vm(config))?;
+            api.create(&config)?;
             api.call("vm.boot", |client| client.boot_vm())
         })?;
         let notices = slow(&signs)
@@ -248,6 +246,44 @@ impl<'a> Api<'a> {
         }
     }
 
+    /// Sends `vm.create` without the client, whose types lack a part of the configuration.
+    fn create(&self, config: &serde_json::Value) -> Result<(), VmmError> {
+        let (socket, body) = (self.dir.api_socket(), config.to_string());
+        let exchange = || -> std::io::Result<(String, String)> {
+            let mut stream = crate::backend::connect(&socket, self.timeout)?;
+            stream.set_read_timeout(Some(self.timeout))?;
+            let head = format!(
+                "PUT /api/v1/vm.create HTTP/1.1\r\nContent-Length: {}\r\n\r\n",
+                body.len()
+            );
+            stream.write_all((head + &body).as_bytes())?;
+            let (mut answer, mut head, mut text) = (
+                BufReader::new(stream.take(ANSWER_BYTES_MAX)),
+                String::new(),
+                String::new(),
+            );
+            while answer.read_line(&mut head)? > "\r\n".len() {}
+            let length = head.lines().find_map(|line| {
+                line.to_ascii_lowercase()
+                    .strip_prefix("content-length:")?
+                    .trim()
+                    .parse()
+                    .ok()
+            });
+            answer.take(length.unwrap_or(0)).read_to_string(&mut text)?;
+            let code = head.split(' ').nth(1).ok_or(std::io::ErrorKind::UnexpectedEof)?;
+            Ok((code.to_owned(), text))
+        };
+        match exchange().map_err(VmmError::io("talking to the API", &socket))? {
+            (code, _) if code.starts_with('2') => Ok(()),
+            (code, text) => Err(VmmError::Refused {
+                kind: KIND,
+                request: "vm.create",
+                answer: format!("{code} {}", text.trim()),
+            }),
+        }
+    }
+
     pub(crate) fn phase(&self) -> Result<Phase, VmmError> {
         match self.call("vm.info", |client| client.vm_info_get()) {
             Ok(info) => Ok(match info.state {
@@ -344,7 +380,7 @@ pub(crate) fn launch(
     dir: &VmDir,
     spec: &VmSpec,
     seed: Option<&[u8]>,
-    bring_up: impl FnOnce(&Process, VmConfig) -> Result<(), VmmError>,
+    bring_up: impl FnOnce(&Process, serde_json::Value) -> Result<(), VmmError>,
 ) -> Result<Process, VmmError> {
     let arguments = |jail: &Jail| {
         vec![
@@ -369,105 +405,8 @@ pub(crate) fn launch(
     })
 }
 
-fn device_id(volume: &str) -> String {
-    format!("vol-{volume}")
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
-}
-
-/// The PCI slot for the entry of a layout with this index.
-fn address(layout: &Layout, index: usize) -> u8 {
-    layout.slots[..=index]
-        .iter()
-        .filter(|slot| **slot != Slot::Spare)
-        .count() as u8
-}
-
-fn disk(volume: &VolumeSpec, pci_device_id: Option<u8>) -> DiskConfig {
-    DiskConfig {
-        pci_device_id,
-        vhost_user: Some(true),
-        vhost_socket: Some(text(&volume.socket)),
-        num_queues: Some(i32::from(volume.queues)),
-        id: Some(device_id(&volume.name)),
-        ..DiskConfig::new()
-    }
-}
-
-fn config(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
-    let vcpus = i32::try_from(spec.vcpus).unwrap_or(i32::MAX);
-    let mut memory = MemoryConfig::new(i64::try_from(spec.memory.0).unwrap_or(i64::MAX));
-    memory.shared = Some(true);
-    let payload = PayloadConfig {
-        firmware: firmware.map(text),
-        kernel: dir.kernel(spec).as_deref().map(text),
-        initramfs: spec.boot.initramfs.as_deref().map(text),
-        cmdline: spec.boot.cmdline.clone(),
-        ..PayloadConfig::new()
-    };
-    // Cloud Hypervisor cannot have both a log file and a terminal for its serial port.
-    let serial = SerialConfig::new(match &spec.serial_log {
-        Some(_) => ConsoleMode::Tty,
-        None => ConsoleMode::Pty,
-    });
-    let layout = spec.layout();
-    let at = |index: usize| Some(address(&layout, index));
-    let seed = layout.seed.map(|index| DiskConfig {
-        pci_device_id: at(index),
-        path: Some(text(&dir.seed())),
-        readonly: Some(true),
-        // As under QEMU. The default comes from the file's inode.
-        serial: Some("cidata".into()),
-        // Cloud Hypervisor has announced that it will not find this out by itself any more.
-        image_type: Some(ImageType::Raw),
-        ..DiskConfig::new()
-    });
-    let networks: Vec<NetConfig> = spec
-        .networks
-        .iter()
-        .zip(&layout.nics)
-        .map(|(network, &index)| NetConfig {
-            pci_device_id: at(index),
-            tap: Some(network.tap.clone()),
-            mac: network.mac.clone(),
-            mtu: network.mtu.map(i32::from),
-            ..NetConfig::new()
-        })
-        .collect();
-    let volumes = spec.volumes.iter().zip(&layout.disks);
-    let mut disks: Vec<_> = volumes
-        .map(|(volume, &index)| disk(volume, at(index)))
-        .chain(seed)
-        .collect();
-    // Before version 52, only the order decides.
-    disks.sort_by_key(|disk| disk.pci_device_id);
-    VmConfig {
-        cpus: Some(CpusConfig {
-            kvm_hyperv: spec.machine.windows.then_some(true),
-            ..CpusConfig::new(vcpus, vcpus)
-        }),
-        platform: spec.machine.uuid.clone().map(|uuid| PlatformConfig {
-            uuid: Some(uuid),
-            ..PlatformConfig::new()
-        }),
-        rng: Some(RngConfig {
-            pci_device_id: Some(RNG_ADDRESS),
-            ..RngConfig::new("/dev/urandom".into())
-        }),
-        memory: Some(memory),
-        disks: Some(disks),
-        net: (!networks.is_empty()).then_some(networks),
-        serial: Some(serial),
-        console: Some(ConsoleConfig::new(ConsoleMode::Off)),
-        ..VmConfig::new(payload)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead, BufReader, Read, Write};
     use std::os::unix::net::UnixListener;
     use std::sync::{Arc, Mutex};
 
@@ -557,66 +496,14 @@ mod tests {
     }
 
     #[test]
-    fn the_vm_config_has_all_values_of_the_specification() {
-        let spec = VmSpec::parse(
-            "name='v'\nvcpus=3\nmemory='1G'\nserial_log='/log'\n[boot]\nkernel='/k'\ncmdline='x y'\n\
-             [[volumes]]\nname='root'\nsocket='/s'\nqueues=2\n[[networks]]\ntap='tap0'\nmtu=1400",
-        )
-        .unwrap();
-        let root = RuntimeRoot::new("/r");
-        let json = serde_json::to_value(config(&spec, None, &root.vm("v"))).unwrap();
-        let expect = |pointer: &str, value: serde_json::Value| {
-            assert_eq!(json.pointer(pointer), Some(&value), "{pointer}")
+    fn an_mtu_that_it_would_refuse_is_named() {
+        let spec = |mtu| {
+            VmSpec::parse(&format!(
+                "name='v'\nmemory='1G'\nboot.kernel='/k'\n[[networks]]\ntap='t'\nmtu={mtu}"
+            ))
+            .unwrap()
         };
-        expect("/cpus/boot_vcpus", 3.into());
-        expect("/memory/size", (1u64 << 30).into());
-        expect("/memory/shared", true.into());
-        expect("/payload/kernel", "/k".into());
-        expect("/payload/cmdline", "x y".into());
-        expect("/disks/0/vhost_user", true.into());
-        expect("/disks/0/vhost_socket", "/s".into());
-        expect("/disks/0/num_queues", 2.into());
-        expect("/disks/0/id", "vol-root".into());
-        expect("/net/0/tap", "tap0".into());
-        expect("/serial/mode", "Tty".into());
-        expect("/net/0/mtu", 1400.into());
-        expect("/console/mode", "Off".into());
-    }
-
-    #[test]
-    fn an_added_disk_moves_no_other_device() {
-        let uuid = crate::spec::Machine::uuid_of(7);
-        let mut spec = VmSpec::parse(&format!(
-            "name='v'\nmemory='1G'\n[machine]\nuuid='{uuid}'\n[cloud_init]\ninstance='i'\n\
-             [[volumes]]\nname='a'\nsocket='/a'\n[[networks]]\ntap='t'\nmtu=1280"
-        ))
-        .unwrap();
-        let added = VolumeSpec {
-            name: "b".into(),
-            ..spec.volumes[0].clone()
-        };
-        spec = spec.changed(|spec| spec.volumes.push(added));
-        let config = config(&spec, None, &RuntimeRoot::new("/r").vm("v"));
-        let disks = config.disks.iter().flatten();
-        let disks: Vec<_> = disks
-            .map(|disk| (disk.id.as_deref(), disk.pci_device_id))
-            .collect();
-        assert_eq!(
-            disks,
-            [
-                (Some("vol-a"), Some(1)),
-                (None, Some(2)),
-                (Some("vol-b"), Some(4))
-            ]
-        );
-        let seed = config.disks.unwrap().remove(1);
-        assert_eq!(seed.image_type, Some(ImageType::Raw));
-        assert_eq!(seed.serial.unwrap(), "cidata");
-        assert_eq!(config.serial.unwrap().mode, ConsoleMode::Pty);
-        assert_eq!(config.net.unwrap()[0].pci_device_id, Some(3));
-        assert_eq!(config.platform.unwrap().uuid, Some(uuid));
-        check_mtu(&spec).unwrap();
-        spec.networks[0].mtu = Some(1279);
-        assert!(check_mtu(&spec).unwrap_err().to_string().contains("1280"));
+        check_mtu(&spec(1280)).unwrap();
+        assert!(check_mtu(&spec(1279)).unwrap_err().to_string().contains("1280"));
     }
 }

@@ -3,12 +3,14 @@
 use toml::de::{DeTable, DeValue};
 
 /// The only keys of a specification whose values are lists.
-const LISTS: [&str; 7] = [
+const LISTS: [&str; 9] = [
     "nodes",
     "volumes",
     "cdroms",
     "publish",
     "networks",
+    "networks.addresses",
+    "networks.allow",
     "cloud_init.ssh_keys",
     "machine.slots",
 ];

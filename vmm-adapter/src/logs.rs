@@ -67,9 +67,17 @@ fn rotate(path: &Path) -> io::Result<bool> {
 
 impl RuntimeRoot {
     /// Rotates the logs of a VM that are too long.
-    pub fn bound_logs(&self, name: &str) {
-        if let Ok(spec) = self.spec(name) {
-            bound(&self.vm(name), &spec);
-        }
+    pub fn bound_logs(&self, spec: &VmSpec) {
+        bound(&self.vm(&spec.name), spec);
+    }
+
+    /// The size of a VMM's log. It changes whenever QEMU's guest stops or goes on, and when Cloud Hypervisor loses a volume.
+    pub fn log_bytes(&self, name: &str) -> u64 {
+        self.vm(name).log().metadata().map_or(0, |meta| meta.len())
+    }
+
+    /// Whether the log of Cloud Hypervisor may tell of a volume that is lost, or will be.
+    pub fn has_suspicious_log(&self, name: &str) -> bool {
+        self.vm(name).log_mark() < self.log_bytes(name)
     }
 }

@@ -194,10 +194,9 @@ pub(crate) fn spawn_detached(
             entrance.iter().try_for_each(|entrance| entrance.pass())
         });
     }
-    let mut child = command.spawn()?;
+    let child = command.spawn()?;
     let process = Process::from_pid(child.id());
-    // While this process runs it is the parent, and has to wait for the child: otherwise the child would stay a zombie.
-    std::thread::spawn(move || child.wait());
+    crate::reaper::reap(child);
     process.ok_or_else(|| io::Error::other("the new process is not in /proc; is /proc mounted?"))
 }
 

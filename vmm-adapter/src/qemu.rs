@@ -53,6 +53,9 @@ const WAKING_PAUSE: Duration = Duration::from_millis(500);
 /// The event that QEMU writes to its log when it begins to exit.
 const EXIT_TRACE: &str = "qemu_system_shutdown_request";
 
+/// The event that it writes there when its guest stops or goes on. So nobody has to wake it to ask.
+const STATE_TRACE: &str = "runstate_set";
+
 /// The adapter for QEMU.
 pub struct Qemu {
     root: RuntimeRoot,
@@ -104,7 +107,7 @@ impl Vmm for Qemu {
     fn probe(&self) -> Result<Probe, VmmError> {
         let binary = BINARY.find()?;
         let version = BINARY.version(&binary)?;
-        let (accel, accel_reason) = KvmSigns::read().auto();
+        let (accel, accel_reason) = crate::auto_accelerator();
         Ok(Probe {
             vmm: KIND,
             binary,
@@ -121,6 +124,9 @@ impl Vmm for Qemu {
             chosen.map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         }
         spec.boot.uefi.then(uefi::find).transpose()?;
+        if spec.networks.iter().any(|nic| nic.vhost) {
+            jail::tap::open_vhost()?;
+        }
         lifecycle::check_machine(KIND, spec)
     }
 
@@ -238,7 +244,7 @@ impl Program {
         let firmware = launch.spec.boot.uefi.then(uefi::find).transpose()?;
         let mut command = Command::new(&self.path);
         // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
-        command.args(["-S", "-trace", EXIT_TRACE]);
+        command.args(["-S", "-trace", EXIT_TRACE, "-trace", STATE_TRACE]);
         command.args(running.iter().flat_map(|_| ["-incoming", "defer"]));
         let arguments = |jail: &Jail| {
             arguments(

@@ -282,7 +282,12 @@ pub(crate) fn arguments(
             Some(fd) => format!("fd={fd}"),
             None => format!("ifname={},script=no,downscript=no", network.tap),
         };
-        option("netdev", format!("tap,id=net{index},{tap}"));
+        let vhost = match passed.vhosts.get(&index) {
+            Some(fd) => format!(",vhost=on,vhostfd={fd}"),
+            None if network.vhost => ",vhost=on".to_owned(),
+            None => String::new(),
+        };
+        option("netdev", format!("tap,id=net{index},{tap}{vhost}"));
         let mtu = network
             .mtu
             .map(|mtu| format!(",host_mtu={mtu}"))
@@ -322,6 +327,18 @@ pub(crate) fn arguments(
         option("device", "qemu-xhci,addr=1e.1".to_owned());
         // A tablet keeps the guest's pointer under the viewer's. The machine has a PS/2 keyboard.
         option("device", "usb-tablet".to_owned());
+    }
+    if spec.free_page_reporting {
+        // A slot needs its function 0.
+        let at = if spec.display {
+            "1e.3"
+        } else {
+            "1e.0,multifunction=on"
+        };
+        option(
+            "device",
+            format!("virtio-balloon-pci,free-page-reporting=on,addr={at}"),
+        );
     }
     args.extend(["-nodefaults".to_owned(), "-no-user-config".to_owned()]);
     args
@@ -368,6 +385,29 @@ mod tests {
             line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
             "{line}"
         );
+    }
+
+    /// The target of a live migration builds the command line anew, so that of a released definition must never change.
+    #[test]
+    fn a_released_definition_keeps_its_hardware() {
+        let mut spec = spec();
+        (spec.display, spec.cdroms) = (true, vec!["iso".into()]);
+        spec.cloud_init = toml::from_str("instance = 'i'").ok();
+        let dir = RuntimeRoot::new("/r").vm("v");
+        let line = |spec: &VmSpec| {
+            arguments(spec, Accel::Kvm, &dir, &Passed::default(), None, (10, 0), None).join(" ")
+        };
+        let released = line(&spec);
+        assert_eq!(
+            released.replace(" -", "\n-") + "\n",
+            include_str!("qemu/released.txt")
+        );
+        (spec.free_page_reporting, spec.networks[0].vhost) = (true, true);
+        let balloon = " -device virtio-balloon-pci,free-page-reporting=on,addr=1e.3 -nodefaults";
+        let expected = released
+            .replace("downscript=no", "downscript=no,vhost=on")
+            .replace(" -nodefaults", balloon);
+        assert_eq!(line(&spec), expected);
     }
 
     #[test]

@@ -37,6 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 
 use crate::process::{Process, parse_stat};
@@ -57,6 +58,7 @@ pub struct RuntimeRoot {
     path: PathBuf,
     /// Shared by all clones.
     gives_users: Arc<AtomicBool>,
+    cores: Option<CpuSet>,
 }
 
 /// The process of a running VM.
@@ -109,6 +111,8 @@ pub(crate) struct VmDir {
     path: PathBuf,
     /// See [`RuntimeRoot::give_users`].
     pub(crate) may_have_user: bool,
+    /// See [`RuntimeRoot::avoiding`].
+    pub(crate) cores: Option<CpuSet>,
 }
 
 /// The lock on a VM. A command holds it while it changes the VM.
@@ -122,7 +126,20 @@ impl RuntimeRoot {
         RuntimeRoot {
             path: path.into(),
             gives_users: Arc::default(),
+            cores: None,
         }
+    }
+
+    /// The same root, whose VMMs stay off these cores, unless the calling thread may use no others.
+    pub fn avoiding(mut self, cores: &[usize]) -> Self {
+        self.cores = sched_getaffinity(None).ok().and_then(|mut rest| {
+            cores
+                .iter()
+                .filter(|core| **core < CpuSet::MAX_CPU)
+                .for_each(|core| rest.unset(*core));
+            (rest.count() > 0).then_some(rest)
+        });
+        self
     }
 
     /// `$UNIBODY_RUNTIME_DIR`, or `/run/unibody/vm` for root, or `$XDG_RUNTIME_DIR/unibody/vm` for others.
@@ -248,6 +265,7 @@ impl RuntimeRoot {
             name: name.to_owned(),
             path: self.path.join(name),
             may_have_user: self.gives_users.load(Ordering::Relaxed),
+            cores: self.cores,
         }
     }
 }

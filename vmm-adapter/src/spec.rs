@@ -147,6 +147,9 @@ pub struct VmSpec {
     /// Whether the VM has a screen, a keyboard and a tablet, which are served by VNC. Cloud Hypervisor runs it without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub display: bool,
+    /// Whether the guest has a balloon device, by which it gives its free memory back to the machine. The balloon never inflates.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub free_page_reporting: bool,
     /// Volumes of the cluster that the guest sees as CD-ROMs. The firmware tries them after the disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<String>,

@@ -212,6 +212,9 @@ pub struct VmSummary {
     /// Whether the definition asks for a restart on another node when the VM's node is lost.
     #[serde(default = "yes")]
     pub ha: bool,
+    /// Its limits on CPU and network, if it has any. Those of its disks are in its volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<crate::vm_limit::VmLimits>,
 }
 
 fn yes() -> bool {

@@ -40,6 +40,7 @@ pub mod tls;
 pub mod url;
 pub mod usage;
 pub mod vm_host;
+pub mod vm_limit;
 
 pub use cluster::{Client, segment};
 pub use target::{Serving, Target};

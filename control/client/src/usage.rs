@@ -1,6 +1,8 @@
 //! What volumes and VMs have used so far. A rate is the difference of two readings.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Instant;
 
@@ -107,7 +109,7 @@ pub struct VmUsage {
     /// Seconds since its process was started.
     #[serde(default)]
     pub age_s: u64,
-    /// Resident memory of the guest and its VMM, bytes.
+    /// The memory that the guest and its VMM hold, without the programs and libraries that all VMMs share, bytes.
     pub memory: u64,
     /// The VM's volumes.
     pub volumes: Vec<String>,
@@ -152,7 +154,7 @@ impl VmUsage {
             cpu_us: cpu_us(&stat)?,
             waited_us: waited.sum::<u64>() / 1000,
             age_s: field(uptime.split('.').next()?, 0)?.saturating_sub(started_s),
-            memory: resident(&read("status")?)?,
+            memory: held(&read("status")?, guest_memory(pid))?,
             volumes,
         })
     }
@@ -165,9 +167,28 @@ fn cpu_us(stat: &str) -> Option<u64> {
     Some((ticks()? + ticks()?) * TICK_US)
 }
 
-/// `VmRSS` does not include huge pages.
-fn resident(status: &str) -> Option<u64> {
-    Some(bytes(status, "VmRSS:")? + bytes(status, "HugetlbPages:").unwrap_or(0))
+/// The bytes in the memory files of a process. They include what a disk has read for the guest, which the VMM may never have mapped.
+pub fn guest_memory(pid: u32) -> u64 {
+    let open = std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let is_memory = |fd: &PathBuf| {
+        std::fs::read_link(fd).is_ok_and(|file| file.as_os_str().as_encoded_bytes().starts_with(b"/memfd:"))
+    };
+    let files = open
+        .map(|fd| fd.path())
+        .filter(is_memory)
+        .filter_map(|fd| fd.metadata().ok());
+    // A file may be open twice.
+    let files: BTreeMap<_, _> = files.map(|file| (file.ino(), file.blocks() * 512)).collect();
+    files.values().sum()
+}
+
+fn held(status: &str, guest_memory: u64) -> Option<u64> {
+    let [shared, huge, tables] =
+        ["RssShmem:", "HugetlbPages:", "VmPTE:"].map(|key| bytes(status, key).unwrap_or(0));
+    Some(bytes(status, "RssAnon:")? + tables + guest_memory.max(shared + huge))
 }
 
 #[cfg(test)]
@@ -198,12 +219,13 @@ mod tests {
     fn cpu_time_and_memory_are_read_from_proc() {
         let stat = "7 (a) b c) S 1 7 7 0 -1 4194560 90 91 92 93 120 30 94 95 20 0 3";
         assert_eq!(cpu_us(stat), Some(1_500_000));
+        let status = "RssAnon:\t 1000 kB\nRssFile:\t 9000 kB\nRssShmem:\t2048 kB\nVmPTE:\t24 kB\n";
         assert_eq!(
-            resident("VmHWM:\t 9 kB\nVmRSS:\t   1024 kB\nHugetlbPages:\t2048 kB\n"),
-            Some(3 << 20)
+            [0, 5 << 20].map(|file| held(status, file)),
+            [Some(3 << 20), Some(6 << 20)]
         );
-        assert_eq!(resident("State:\tZ (zombie)\n"), None);
-        assert!(VmUsage::read(std::process::id(), Vec::new()).unwrap().memory > 1 << 20);
+        assert_eq!(held("State:\tZ (zombie)\n", 0), None);
+        assert!(VmUsage::read(std::process::id(), Vec::new()).unwrap().memory > 1 << 16);
         assert_eq!(VmUsage::read(u32::MAX, Vec::new()), None);
     }
 }

@@ -35,12 +35,10 @@ pub struct VmNeeds {
     pub publish: Vec<(u16, u16)>,
     /// Whether another node starts the VM when its node is lost.
     pub ha: bool,
-    /// Whether the definition has keys that only nodes with control format 9 or later can read.
-    pub needs_format_9: bool,
     /// Where it may run.
     pub rules: unibody_state::VmRules,
-    /// Whether it names a processor model. Only nodes with control format 15 or later can read that.
-    pub has_cpu: bool,
+    /// The oldest control format whose nodes can read all keys of the definition.
+    pub format: u32,
 }
 
 /// A network interface that the definition of a VM asks for.
@@ -50,6 +48,8 @@ pub struct NicNeed {
     pub link: NicLink,
     /// The hardware address, if the definition names one. It is a unicast address in lower case.
     pub mac: Option<String>,
+    /// What it may send and receive.
+    pub filter: unibody_state::Filter,
 }
 
 /// What a network interface is connected to.
@@ -313,6 +313,15 @@ pub trait VmHost: Send + Sync {
     fn troubles(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
+
+    /// What hurts all VMs of this machine, as of the last [`VmHost::running`]. The call does not block.
+    fn notices(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Has the next [`VmHost::running`] limit these VMs to so many percent of a core, and no others. A failure is among the
+    /// [`VmHost::troubles`]. The call does not block.
+    fn limit_cpu(&self, _percent: BTreeMap<String, u32>) {}
 
     /// What has happened to VMs since the last call: the name of each, and the text of an event. The call does not
     /// block.

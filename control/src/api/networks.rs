@@ -7,7 +7,8 @@ use axum::extract::State;
 use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 use unibody_client::local_request::LocalRequest;
 use unibody_state::{
-    Command, FORMAT_WITH_NETWORKS, NAT_MTU, NetworkKind, NodeId, State as Control, Subnet, TUNNEL_PORT,
+    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_KEYS, FORMAT_WITH_NETWORKS, NAT_MTU, NetworkKind, NodeId,
+    State as Control, Subnet, TUNNEL_PORT,
 };
 
 use super::extract::{JsonBody, Path};
@@ -105,7 +106,7 @@ async fn propose_checked(
     api.propose_no_content(change).await
 }
 
-/// Changes the subnet or the MTU of a NAT network in which no VM runs, or whether it is strict, or interfaces of a bridged network.
+/// Changes the subnet or the MTU of a NAT network in which no VM runs, or interfaces of a bridged network, or whether a network is strict.
 #[utoipa::path(post, path = "/v1/networks/{name}/edit", params(("name" = String, Path)), request_body = NetworkEdit, responses((status = 204)))]
 pub(super) async fn edit_network(
     State(api): State<Api>,
@@ -124,9 +125,19 @@ pub(super) async fn edit_network(
                 "`strict` must be changed separately: leave the other settings out",
             ));
         }
+        let (view, _) = api.upgraded_view().await;
+        let is_bridged = view
+            .state
+            .networks
+            .get(&name)
+            .is_some_and(|network| network.subnet().is_none());
         check_format(
-            &api.upgraded_view().await.0.state,
-            unibody_state::FORMAT_WITH_KEYS,
+            &view.state,
+            if is_bridged {
+                FORMAT_WITH_FILTERS
+            } else {
+                FORMAT_WITH_KEYS
+            },
         )?;
         return api.propose_no_content(Command::SetStrict { name, on }).await;
     }

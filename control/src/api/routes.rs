@@ -67,7 +67,7 @@ routes! {
         snapshots::restore_snapshot, snapshots::set_schedule, snapshots::take_snapshot, tasks::cancel_task,
         tasks::submit_task, vm_process::add_volume, vm_process::kill_vm, vm_process::pause_vm,
         vm_process::reboot_vm, vm_process::remove_volume, vm_process::resume_vm, vm_process::swap_vm,
-        vms::define_vm, vms::delete_vm, vms::start_vm, vms::stop_vm, volumes::create_volume,
+        vms::define_vm, vms::delete_vm, vms::limit_vm, vms::start_vm, vms::stop_vm, volumes::create_volume,
         volumes::delete_volume, volumes::resize_volume,
     ],
     Need::RoleOrTask(Admin) => [

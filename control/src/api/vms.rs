@@ -1,18 +1,19 @@
 //! Defines, starts, stops and deletes VMs. Each of these only changes the control state; the VM's node then acts on it.
 
-use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
 use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
+use unibody_client::vm_limit::{VmLimitChange, VmLimits};
 use unibody_state::{
-    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_LONG_NAMES, FORMAT_WITH_MIGRATION,
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_FILTERS, FORMAT_WITH_LONG_NAMES,
     FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
-    SnapshotCommand, State as Control, VmOptions, VmSpec,
+    SnapshotCommand, State as Control, VmLimit, VmOptions, VmSpec,
 };
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
-use super::{Api, Done};
+use super::{Api, Done, Reply};
 use crate::access::{Credential, Identity};
 use crate::cluster::handle::propose::check_format;
 use crate::failure::{Failure, bad_request, conflict, explain, find_optional, forbidden, name_of};
@@ -61,7 +62,11 @@ fn options(needs: &VmNeeds) -> Result<VmOptions, Failure> {
             .map(str::parse)
             .transpose()
             .map_err(bad_request)?;
-        options.nics.push(NicSpec { link, mac });
+        options.nics.push(NicSpec {
+            link,
+            mac,
+            filter: nic.filter.clone(),
+        });
     }
     for &(node_port, guest_port) in &needs.publish {
         if node_port == crate::network::DNS_PORT {
@@ -255,9 +260,7 @@ async fn define(
     replaces: Replaces,
 ) -> Done {
     let name = needs.name.clone();
-    if needs.has_cpu || needs.rules != Default::default() {
-        check_format(state, FORMAT_WITH_MIGRATION)?;
-    }
+    check_format(state, needs.format)?;
     if state.format >= FORMAT_WITH_NETWORKS {
         let define = DefineVm {
             name,
@@ -269,9 +272,6 @@ async fn define(
             random: crate::raft::random(),
         };
         return api.propose_no_content(Command::DefineVm(define)).await;
-    }
-    if needs.needs_format_9 {
-        check_format(state, FORMAT_WITH_NETWORKS)?;
     }
     let (memory, volumes) = (needs.memory, needs.volumes);
     let command = match state.vms.contains_key(&name) && replaces != Replaces::Nothing {
@@ -371,6 +371,25 @@ pub(super) async fn stop(api: &Api, name: String, seconds: Option<u64>) -> Done 
         seconds: seconds.map(|seconds| seconds as u32),
     };
     api.propose_no_content(stop).await
+}
+
+/// Changes the limits of a VM on CPU and network, also while it runs. Returns the new ones.
+#[utoipa::path(post, path = "/v1/vms/{name}/limit", params(("name" = String, Path)), request_body = VmLimitChange,
+    responses((status = 200, body = VmLimits)))]
+pub(super) async fn limit_vm(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(change): JsonBody<VmLimitChange>,
+) -> Reply<VmLimits> {
+    let (view, _) = api.upgraded_view().await;
+    check_format(&view.state, FORMAT_WITH_FILTERS)?;
+    let before = view.state.vm(&name)?.limit;
+    let limit = VmLimit {
+        cpu_percent: change.cpu_percent.unwrap_or(before.cpu_percent),
+        network: change.network.unwrap_or(before.network),
+    };
+    api.propose(Command::LimitVm { name, limit }).await?;
+    Ok(Json(limit.into()))
 }
 
 /// Deletes a stopped VM. Its volumes stay.

@@ -51,7 +51,7 @@ pub(super) struct Controller {
     report: SharedReport,
     follower: Follower,
     resolver: Resolver,
-    bindings: super::strict::Bindings,
+    filters: super::filters::Filters,
     providers: BTreeMap<Key, Provider>,
     /// Since when each network on the machine has had no VM.
     unused: BTreeMap<Key, Instant>,
@@ -80,7 +80,7 @@ impl Controller {
             report,
             follower: Follower::default(),
             resolver: Resolver::default(),
-            bindings: Default::default(),
+            filters: Default::default(),
             providers: BTreeMap::new(),
             unused: BTreeMap::new(),
             linger: LINGER,
@@ -215,7 +215,7 @@ impl Controller {
             );
             links = Links::read()?;
         }
-        self.bindings
+        self.filters
             .reconcile(self.owner.node, state, &self.records, notices)?;
         let addresses = self.resolver.resolve(state);
         let round = Round {

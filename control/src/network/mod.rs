@@ -6,7 +6,7 @@
 //!   impossible on this machine
 //! * `devices`, `rules`: the texts for `ip` and `nft`; `tool`: runs these programs
 //! * `dnsmasq`, `tunnel`, `firewall`: DHCP and DNS, the other machines, and other firewalls; `report`: the status
-//! * `wireguard`: encrypts the tunnels; `strict`: binds guests to their addresses
+//! * `wireguard`: encrypts the tunnels; `filters`: what guests may send and receive
 //!
 //! Invariant: a tap is fenced and joined to its bridge before the VMM starts, and stays fenced until the VMM has ended.
 
@@ -14,6 +14,7 @@ mod controller;
 mod devices;
 mod dnsmasq;
 mod fence;
+mod filters;
 mod firewall;
 mod lacks;
 mod machine;
@@ -23,7 +24,6 @@ mod records;
 mod report;
 mod rules;
 mod speed;
-mod strict;
 #[cfg(test)]
 mod tests;
 mod tool;
@@ -41,7 +41,7 @@ use lacks::Survey;
 use machine::Links;
 pub(crate) use plan::DNS_PORT;
 use plan::Owner;
-pub(crate) use records::{Binding, bindings};
+pub(crate) use records::{Binding, bindings, macs};
 use records::{Record, RecordDir};
 use report::SharedReport;
 use unibody_client::status::NodeStatus;
@@ -49,6 +49,18 @@ use unibody_state::{Command, NAT_MTU, State, Vm};
 
 use crate::raft::Cluster;
 use crate::spawn::spawn;
+
+/// The interface of this machine that has an address: its name, its MTU, and the bytes a second of one connection if the kernel knows
+/// them. Blocks.
+pub fn interface_of(address: std::net::IpAddr) -> Option<(String, u32, Option<u64>)> {
+    let links = Links::read().ok()?;
+    let link = links.with_address(address)?;
+    Some((
+        link.name.clone(),
+        link.mtu,
+        speed::of_connection(&Path::new("/sys/class/net").join(&link.name)),
+    ))
+}
 
 /// The handle of a node's networks. When the last one is dropped, the threads end and leave the kernel as it is.
 #[derive(Clone)]
@@ -178,9 +190,7 @@ impl Networks {
     /// The speed of one connection from this node's address, bytes a second, if the kernel knows it. Blocks.
     pub(crate) fn speed(&self, state: &State) -> Option<u64> {
         let own = tunnel::resolve(state.nodes.get(&self.owner.node)?.addresses.first()?)?;
-        let links = Links::read().ok()?;
-        let link = own.into_iter().find_map(|local| links.with_address(local))?;
-        speed::of_connection(&std::path::Path::new("/sys/class/net").join(&link.name))
+        own.into_iter().find_map(interface_of)?.2
     }
 
     /// Checks that a bridged network can use an interface of this machine. Blocks.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
-use unibody_state::{Link, Vm, is_name, legacy_nics};
+use unibody_state::{Link, Mac, Vm, is_name, legacy_nics};
 
 use super::plan::Owner;
 
@@ -17,7 +17,7 @@ static BOOT: LazyLock<String> =
     LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
 
 /// The addresses of a guest in a NAT network.
-pub(crate) type Binding = (unibody_state::Mac, std::net::Ipv4Addr);
+pub(crate) type Binding = (Mac, std::net::Ipv4Addr);
 
 /// Those with which a VM was started on the node in this directory, for each tap.
 pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
@@ -26,6 +26,16 @@ pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
         .iter()
         .flat_map(|record| &record.taps)
         .map(|tap| tap.guest)
+        .collect()
+}
+
+/// The same for the MACs, which are also known in bridged networks.
+pub(crate) fn macs(node_dir: &Path, vm: &str) -> Vec<Option<Mac>> {
+    let record = RecordDir::new(node_dir).read(vm);
+    record
+        .iter()
+        .flat_map(|record| &record.taps)
+        .map(Tap::mac)
         .collect()
 }
 
@@ -38,6 +48,15 @@ pub(super) struct Tap {
     /// The guest's addresses in a NAT network. Older programs have recorded none.
     #[serde(default)]
     pub(super) guest: Option<Binding>,
+    /// The guest's MAC in any network. Older programs have recorded none.
+    #[serde(default)]
+    mac: Option<Mac>,
+}
+
+impl Tap {
+    pub(super) fn mac(&self) -> Option<Mac> {
+        self.mac.or(self.guest.map(|(mac, _)| mac))
+    }
 }
 
 /// The taps of a VM.
@@ -62,11 +81,13 @@ impl Record {
                 name,
                 network: None,
                 guest: None,
+                mac: None,
             },
             Link::Network(network) => Tap {
                 name: owner.tap(name, vm.epoch, index),
                 network: Some(network),
                 guest: nic.mac.zip(nic.address),
+                mac: nic.mac,
             },
         });
         Record {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::config::{Change, Proposal};
+use unibody_dataplane::config::Proposal;
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::store::Position;
 
@@ -545,85 +545,25 @@ pub enum Command {
         /// Its highest rates.
         limit: super::Limit,
     },
-    /// Says whether a NAT network binds guests to their addresses. Since format 18.
+    /// Says whether a network binds guests to their addresses. Since format 18, and 20 for a bridged one.
     SetStrict {
         /// Name.
         name: String,
         /// Whether it does.
         on: bool,
     },
+    /// Replaces the limits of a VM. Since format 20.
+    LimitVm {
+        /// Name.
+        name: String,
+        /// What it may use.
+        limit: super::VmLimit,
+    },
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }
 
 impl Command {
-    /// The oldest format that has this command. Programs that support only older formats cannot read it.
-    pub fn format(&self) -> u32 {
-        match self {
-            Command::Keys(_) | Command::SetLimit { .. } | Command::SetStrict { .. } => {
-                super::FORMAT_WITH_KEYS
-            }
-            Command::Access(_) | Command::Alerts(_) | Command::Task(_) => super::FORMAT_WITH_USERS,
-            Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
-                super::FORMAT_WITH_USERS
-            }
-            Command::Layout(super::LayoutCommand::SetDiskClass { .. }) => super::FORMAT_WITH_STAMPS,
-            Command::Layout(_) => super::FORMAT_WITH_LAYOUTS,
-            Command::Propose { proposal, .. }
-                if matches!(proposal.change, Change::Columns(_) | Change::Lifted(_)) =>
-            {
-                super::FORMAT_WITH_LAYOUTS
-            }
-            Command::Raise { found, .. } if found.iter().any(|found| found.columns_config > 0) => {
-                super::FORMAT_WITH_LAYOUTS
-            }
-            Command::Migration(_) | Command::AddNode { witness: true, .. } => super::FORMAT_WITH_MIGRATION,
-            Command::DefineVm(define) if !super::is_default(&define.options.rules) => {
-                super::FORMAT_WITH_MIGRATION
-            }
-            Command::Snapshots(_) | Command::Backups(_) => super::FORMAT_WITH_SNAPSHOTS,
-            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
-                super::FORMAT_WITH_SNAPSHOTS
-            }
-            Command::Verify(..) | Command::SetMirror { .. } => super::FORMAT_WITH_VERIFICATION,
-            Command::DiskTable { .. } => super::FORMAT_WITH_LOGS,
-            Command::Salvage(..) => super::FORMAT_WITH_STAMPS,
-            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Missing(..)) => {
-                super::FORMAT_WITH_STAMPS
-            }
-            Command::Drill(_) => super::FORMAT_WITH_DRILLS,
-            Command::Restored(_) => super::FORMAT_WITH_STAMPS,
-            Command::SkipVolumes { .. } => 10,
-            Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
-            Command::UseFormat { .. }
-            | Command::DescribeNode { .. }
-            | Command::DiskStay { .. }
-            | Command::Raise { .. }
-            | Command::DiskOlder(_)
-            | Command::AcceptOlder { .. } => 7,
-            Command::DiskUp { position, .. } if !position::is_unknown(position) => 7,
-            Command::DefineVm(_)
-            | Command::TakeVm { .. }
-            | Command::AbandonVm { .. }
-            | Command::StrandVm { .. }
-            | Command::ConfirmTimeouts { .. }
-            | Command::SetVmTimeout { .. }
-            | Command::SetMemory { .. }
-            | Command::Maintenance { .. }
-            | Command::CreateNetwork { .. }
-            | Command::EditNetwork { .. }
-            | Command::SetInterfaces { .. }
-            | Command::DeleteNetwork { .. }
-            | Command::RecordEvents(_) => 9,
-            Command::Of { command, .. } => command.format(),
-            Command::Batch(commands) => {
-                let formats = commands.iter().map(Command::format);
-                formats.max().unwrap_or(super::FORMAT_OLDEST)
-            }
-            _ => super::FORMAT_OLDEST,
-        }
-    }
-
     /// For how many seconds a node must have had no lease before this command may be proposed.
     pub fn waited(&self) -> u32 {
         match self {

@@ -263,6 +263,7 @@ pub fn nic(network: &str) -> NicSpec {
     NicSpec {
         link: Link::Network(network.into()),
         mac: None,
+        filter: Default::default(),
     }
 }
 

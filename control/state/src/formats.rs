@@ -1,7 +1,11 @@
 //! The formats of the control state, and what each has added.
 
+use unibody_dataplane::config::Change;
+
+use crate::Command;
 #[cfg(doc)]
-use crate::{Command, State};
+use crate::State;
+use crate::ids::position;
 
 /// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
 /// started in it.
@@ -38,17 +42,94 @@ pub const FORMAT_WITH_USERS: u32 = 17;
 pub const FORMAT_WITH_KEYS: u32 = 18;
 /// The first format with stamps and salvage. All nodes know disk format 5.
 pub const FORMAT_WITH_STAMPS: u32 = 19;
+/// The first format with filters of NICs, strict bridged networks, and limits of VMs. All nodes know free page reporting and vhost-net.
+pub const FORMAT_WITH_FILTERS: u32 = 20;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 19;
+pub const FORMAT: u32 = 20;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {
     (present >= needed).then_some(()).ok_or(
         "some nodes run an older version of the program, which does not support this: upgrade and start all nodes first",
     )
+}
+
+impl Command {
+    /// The oldest format that has this command. Programs that support only older formats cannot read it.
+    pub fn format(&self) -> u32 {
+        match self {
+            Command::LimitVm { .. } => FORMAT_WITH_FILTERS,
+            Command::DefineVm(define)
+                if define
+                    .options
+                    .nics
+                    .iter()
+                    .any(|nic| !super::is_default(&nic.filter)) =>
+            {
+                FORMAT_WITH_FILTERS
+            }
+            Command::Keys(_) | Command::SetLimit { .. } | Command::SetStrict { .. } => FORMAT_WITH_KEYS,
+            Command::Access(_) | Command::Alerts(_) | Command::Task(_) => FORMAT_WITH_USERS,
+            Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
+                FORMAT_WITH_USERS
+            }
+            Command::Layout(super::LayoutCommand::SetDiskClass { .. }) => FORMAT_WITH_STAMPS,
+            Command::Layout(_) => FORMAT_WITH_LAYOUTS,
+            Command::Propose { proposal, .. }
+                if matches!(proposal.change, Change::Columns(_) | Change::Lifted(_)) =>
+            {
+                FORMAT_WITH_LAYOUTS
+            }
+            Command::Raise { found, .. } if found.iter().any(|found| found.columns_config > 0) => {
+                FORMAT_WITH_LAYOUTS
+            }
+            Command::Migration(_) | Command::AddNode { witness: true, .. } => FORMAT_WITH_MIGRATION,
+            Command::DefineVm(define) if !super::is_default(&define.options.rules) => FORMAT_WITH_MIGRATION,
+            Command::Snapshots(_) | Command::Backups(_) => FORMAT_WITH_SNAPSHOTS,
+            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
+                FORMAT_WITH_SNAPSHOTS
+            }
+            Command::Verify(..) | Command::SetMirror { .. } => FORMAT_WITH_VERIFICATION,
+            Command::DiskTable { .. } => FORMAT_WITH_LOGS,
+            Command::Salvage(..) => FORMAT_WITH_STAMPS,
+            Command::Propose { proposal, .. } if matches!(proposal.change, Change::Missing(..)) => {
+                FORMAT_WITH_STAMPS
+            }
+            Command::Drill(_) => FORMAT_WITH_DRILLS,
+            Command::Restored(_) => FORMAT_WITH_STAMPS,
+            Command::SkipVolumes { .. } => 10,
+            Command::Raise { found, .. } if found.iter().any(|found| !found.groups.is_empty()) => 10,
+            Command::UseFormat { .. }
+            | Command::DescribeNode { .. }
+            | Command::DiskStay { .. }
+            | Command::Raise { .. }
+            | Command::DiskOlder(_)
+            | Command::AcceptOlder { .. } => 7,
+            Command::DiskUp { position, .. } if !position::is_unknown(position) => 7,
+            Command::DefineVm(_)
+            | Command::TakeVm { .. }
+            | Command::AbandonVm { .. }
+            | Command::StrandVm { .. }
+            | Command::ConfirmTimeouts { .. }
+            | Command::SetVmTimeout { .. }
+            | Command::SetMemory { .. }
+            | Command::Maintenance { .. }
+            | Command::CreateNetwork { .. }
+            | Command::EditNetwork { .. }
+            | Command::SetInterfaces { .. }
+            | Command::DeleteNetwork { .. }
+            | Command::RecordEvents(_) => 9,
+            Command::Of { command, .. } => command.format(),
+            Command::Batch(commands) => {
+                let formats = commands.iter().map(Command::format);
+                formats.max().unwrap_or(FORMAT_OLDEST)
+            }
+            _ => FORMAT_OLDEST,
+        }
+    }
 }

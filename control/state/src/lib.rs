@@ -27,6 +27,7 @@ mod counts;
 mod disks;
 mod drill;
 mod events;
+mod filter;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod formats;
@@ -58,6 +59,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod verification;
+mod vm_limit;
 mod vm_rules;
 mod vm_spec;
 mod vms;
@@ -84,6 +86,7 @@ pub use counts::{Load, Placed, VmCounts, VolumeCounts};
 pub use disks::{DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
+pub use filter::{Allow, FILTER_ADDRESSES_MAX, FILTER_RULES_MAX, Filter, Prefix, Service};
 pub use formats::*;
 pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
@@ -120,6 +123,7 @@ pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
 pub use verification::{Finding, Verification, VerifyCommand};
+pub use vm_limit::VmLimit;
 pub use vm_rules::VmRules;
 pub use vm_spec::{DefineVm, Replaces, VmSpec};
 pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
@@ -435,6 +439,7 @@ impl State {
             Command::Keys(command) => self.apply_keys(command),
             Command::SetLimit { name, limit } => self.set_limit(name, *limit),
             Command::SetStrict { name, on } => self.set_strict(name, *on),
+            Command::LimitVm { name, limit } => self.limit_vm(name, *limit),
             Command::Batch(commands) => self.batch(commands),
         }
     }

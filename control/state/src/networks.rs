@@ -41,7 +41,7 @@ pub struct Network {
     /// caches remember earlier users of an address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<Ipv4Addr>,
-    /// A guest can send only from its own MAC and address.
+    /// A guest can send only from its own MAC, and in a NAT network only from its own address.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub strict: bool,
 }
@@ -210,7 +210,7 @@ impl State {
             strict,
             ..self.network(name)?.clone()
         };
-        if network.subnet().is_none() {
+        if network.subnet().is_none() && self.format < super::FORMAT_WITH_FILTERS {
             return Err(Refused::Invalid(format!(
                 "network {name} is bridged, so the cluster does not know the addresses of its guests: only a NAT network can be strict"
             )));

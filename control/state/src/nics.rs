@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Mac, Refused, State, Vm, VmRules};
+use super::{Filter, Mac, Refused, State, Vm, VmRules};
 
 /// Limit on the NICs of a VM.
 pub const NICS_MAX: usize = 4;
@@ -36,6 +36,9 @@ pub struct NicSpec {
     pub link: Link,
     /// Its MAC, if the user has chosen one.
     pub mac: Option<Mac>,
+    /// What it may send and receive. Since format 20.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub filter: Filter,
 }
 
 /// A NIC of a VM.
@@ -48,6 +51,9 @@ pub struct Nic {
     pub mac: Option<Mac>,
     /// Its address, if it is in a NAT network.
     pub address: Option<Ipv4Addr>,
+    /// What it may send and receive. Since format 20.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub filter: Filter,
 }
 
 impl Nic {
@@ -135,6 +141,7 @@ pub fn legacy_nics(definition: &str) -> Vec<Nic> {
             link: Link::Tap(entry["tap"].as_str()?.to_owned()),
             mac: entry["mac"].as_str().and_then(|mac| mac.parse().ok()),
             address: None,
+            filter: Filter::default(),
         })
     };
     let entries = definition["spec"]["networks"].as_array().into_iter().flatten();
@@ -198,9 +205,12 @@ impl State {
                     link: spec.link.clone(),
                     mac: Some(Mac::from_random(random)),
                     address: None,
+                    filter: Filter::default(),
                 }
             });
             nic.mac = spec.mac.or(nic.mac);
+            self.check_filter(spec)?;
+            nic.filter.clone_from(&spec.filter);
             let user = nic.mac.and_then(|mac| Some((mac, macs.insert(mac, name)?)));
             // The operator's taps may lead to separate networks, so their MACs may repeat.
             if let Link::Network(network) = &spec.link {
@@ -218,6 +228,22 @@ impl State {
             nics.push(nic);
         }
         Ok(Assigned { nics, retired, last })
+    }
+
+    fn check_filter(&self, nic: &NicSpec) -> Result<(), Refused> {
+        match &nic.link {
+            Link::Tap(tap) if nic.filter != Filter::default() => Err(Refused::Invalid(format!(
+                "the cluster does not filter your own tap {tap}: remove `addresses` and `allow`, or use a network of the cluster"
+            ))),
+            Link::Network(name)
+                if !nic.filter.addresses.is_empty() && self.network(name)?.subnet().is_some() =>
+            {
+                Err(Refused::Invalid(format!(
+                    "the cluster assigns the addresses in the NAT network {name}: remove `addresses`"
+                )))
+            }
+            _ => nic.filter.check(),
+        }
     }
 
     /// The next free address in a network. `None` for a bridged network.

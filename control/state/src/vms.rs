@@ -74,6 +74,9 @@ pub struct Vm {
     /// How many numbers after `epoch` moves have drawn.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub drawn: u32,
+    /// What it may use at most.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub limit: super::VmLimit,
 }
 
 fn default_ha() -> bool {
@@ -150,6 +153,7 @@ impl State {
             rules: VmRules::default(),
             last_move: None,
             drawn: 0,
+            limit: Default::default(),
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
         Ok(Applied::Done)

@@ -36,6 +36,7 @@ export interface Spec {
   vmm?: string;
   ha?: boolean;
   display?: boolean;
+  free_page_reporting?: boolean;
   balance?: boolean;
   nodes?: string[];
   apart?: string;
@@ -46,7 +47,7 @@ export interface Spec {
   machine?: { windows?: boolean };
   cloud_init?: { instance: string; user?: string; ssh_keys?: string[]; user_data?: string };
   volumes?: { name: string; queues?: number; socket?: string }[];
-  networks?: { network?: string; tap?: string }[];
+  networks?: { network?: string; tap?: string; addresses?: string[]; allow?: string[] }[];
 }
 
 export interface VmDetail {

@@ -58,7 +58,7 @@ enum NetworkCommand {
         /// The interface of a bridged network on one node. Can be repeated.
         #[arg(long, group = "change", value_name = "NODE:INTERFACE")]
         on: Vec<String>,
-        /// Whether a guest of a NAT network can send only from its own MAC and address. Turn it off for guests that route.
+        /// Whether a guest can send only from its own MAC and addresses. Turn it off for guests that route.
         #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on"])]
         strict: Option<String>,
     },

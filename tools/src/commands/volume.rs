@@ -228,7 +228,7 @@ impl From<CloneArgs> for Clones {
 pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
     match command {
         VolumeCommand::Create(args) => create(args, out)?,
-        VolumeCommand::Limit { limit, node } => super::limit::run(&node.target()?, limit, false, out)?,
+        VolumeCommand::Limit { limit, node } => super::limit::of_volume(&node.target()?, limit, out)?,
         VolumeCommand::Set(args) => replicas::set(args, out)?,
         VolumeCommand::Verify(args) => return replicas::verify(args, out),
         VolumeCommand::Salvage(args) => super::salvage::run(args, out)?,

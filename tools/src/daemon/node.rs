@@ -91,7 +91,9 @@ pub(crate) fn run_node(
         warn_if_unreachable(&config);
     }
     let running: Arc<OnceLock<MemberHandle>> = Arc::default();
-    let host = Arc::new(Host::new(RuntimeRoot::new(runtime(&dir))).on_start(systemd::move_to_scope));
+    let host = Arc::new(
+        Host::new(RuntimeRoot::new(runtime(&dir)).avoiding(&config.cores)).with_scopes(systemd::SCOPES),
+    );
     let (started, vms) = (Arc::clone(&running), Arc::clone(&host));
     std::thread::Builder::new()
         .name("signals".into())

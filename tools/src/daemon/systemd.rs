@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use unibody_client::vm_host::VmHost;
-use unibody_jobs::host::Host;
+use unibody_jobs::host::{Host, Scopes};
 use unibody_vmm_adapter::VmSpec;
 
 /// The variable in which the unit passes its name.
@@ -24,6 +24,12 @@ const STOP_RESERVE: Duration = Duration::from_secs(180);
 const VMM_BYTES: u64 = 2 << 30;
 /// The threads that a VMM may have, and those for each virtual CPU.
 const VMM_THREADS: (u64, u64) = (512, 8);
+
+/// The scopes of VMs.
+pub(crate) const SCOPES: Scopes = Scopes {
+    enter: move_to_scope,
+    limit_cpu,
+};
 
 fn notify(message: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
@@ -56,7 +62,7 @@ pub(crate) fn is_ready() {
 
 /// Moves the process of a VM into a scope of its own with bounds on memory and threads, if the node is a service. If that fails the VM stays in the service's
 /// control group, where `KillMode=process` protects it.
-pub(crate) fn move_to_scope(spec: &VmSpec, pid: u32) {
+fn move_to_scope(spec: &VmSpec, pid: u32) {
     let Ok(unit) = std::env::var(UNIT_ENV) else {
         return;
     };
@@ -67,12 +73,7 @@ pub(crate) fn move_to_scope(spec: &VmSpec, pid: u32) {
     command
         .args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"])
         .args(["org.freedesktop.systemd1.Manager", "StartTransientUnit"])
-        // The scope of the VM's last run may still exist, so the name has the process id.
-        .args([
-            "ssa(sv)a(sa(sv))",
-            &format!("unibody-vm-{vm}-{pid}.scope"),
-            "fail",
-        ])
+        .args(["ssa(sv)a(sa(sv))", &scope(vm, pid), "fail"])
         .arg("7")
         .args(["PIDs", "au", "1", &pid.to_string()])
         .args(["Description", "s", &format!("Unibody VM {vm}")])
@@ -83,15 +84,38 @@ pub(crate) fn move_to_scope(spec: &VmSpec, pid: u32) {
         // Units stop in reverse order, so systemd signals the VMM only after the node has ended.
         .args(["Before", "as", "1", &unit])
         .arg("0");
-    let why = match ask_systemd(&mut command) {
-        Ok(output) if output.status.success() => return,
-        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        Err(error) => error.to_string(),
+    if let Err(why) = tell_systemd(&mut command) {
+        tracing::warn!(
+            vm,
+            "VM {vm} runs without a systemd scope of its own (is dbus installed?): busctl: {why}"
+        );
+    }
+}
+
+/// The scope of the VM's last run may still exist, so the name has the process id.
+fn scope(vm: &str, pid: u32) -> String {
+    format!("unibody-vm-{vm}-{pid}.scope")
+}
+
+fn limit_cpu(vm: &str, pid: u32, percent: u32) -> Result<(), String> {
+    if std::env::var_os(UNIT_ENV).is_none() {
+        return Err("that needs a node that runs as the service `unibody` of systemd".into());
+    }
+    let quota = if percent > 0 {
+        format!("CPUQuota={percent}%")
+    } else {
+        "CPUQuota=".into()
     };
-    tracing::warn!(
-        vm,
-        "VM {vm} runs without a systemd scope of its own (is dbus installed?): busctl: {why}"
-    );
+    tell_systemd(Command::new("systemctl").args(["set-property", "--runtime", &scope(vm, pid), &quota]))
+        .map_err(|why| format!("{why}; `unibody vm reboot {vm}` gives it a scope if it has none"))
+}
+
+fn tell_systemd(command: &mut Command) -> Result<(), String> {
+    match ask_systemd(command) {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 fn machine_shuts_down() -> bool {

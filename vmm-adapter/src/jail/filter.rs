@@ -18,9 +18,8 @@ const DENIED: &[i64] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_vfork,
     libc::SYS_clone3,
-    // A ring can open sockets, and `fallocate` passes the limit on files.
+    // A ring can open sockets.
     libc::SYS_io_uring_setup,
-    libc::SYS_fallocate,
     // Other processes, and the cores of reactors.
     libc::SYS_ptrace,
     libc::SYS_process_vm_readv,
@@ -103,6 +102,9 @@ fn compile() -> Result<BpfProgram, BackendError> {
         libc::SYS_clone,
         vec![when(0, MaskedEq(libc::CLONE_THREAD as u64), 0)?],
     );
+    // Every other mode passes the limit on files. This one gives free pages of the guest back.
+    let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    rules.insert(libc::SYS_fallocate, vec![when(1, Ne, punch as u32)?]);
     let ioctls = DENIED_IOCTLS.iter().map(|request| when(1, Eq, *request as u32));
     rules.insert(libc::SYS_ioctl, ioctls.collect::<Result<_, _>>()?);
     let denial = SeccompAction::Errno(libc::ENOSYS as u32);

@@ -12,11 +12,12 @@
 mod files;
 mod filter;
 pub(crate) mod sockets;
-mod tap;
+pub(crate) mod tap;
 #[cfg(test)]
 mod tests;
 pub(crate) mod user;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, RawFd};
@@ -26,6 +27,7 @@ use std::process::Command;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::process::BeforeExec;
 use crate::runtime::{Confinement, VmDir};
@@ -44,6 +46,8 @@ pub(crate) struct Jail {
     serial_log: Option<File>,
     /// One for each interface, or none if the VMM opens them itself.
     taps: Vec<File>,
+    /// By the index of their interfaces.
+    vhosts: BTreeMap<usize, File>,
     rules: Option<files::Rules>,
     /// Without it the VMM is not confined at all.
     filter: Option<filter::Filter>,
@@ -54,6 +58,7 @@ pub(crate) struct Jail {
 pub(crate) struct Passed {
     pub(crate) serial_log: Option<RawFd>,
     pub(crate) taps: Vec<RawFd>,
+    pub(crate) vhosts: BTreeMap<usize, RawFd>,
 }
 
 impl Jail {
@@ -77,6 +82,7 @@ impl Jail {
             dir: dir.clone(),
             serial_log: log.as_deref().map(logs::open_serial).transpose()?,
             taps: Vec::new(),
+            vhosts: BTreeMap::new(),
             rules: None,
             filter: None,
         };
@@ -87,6 +93,14 @@ impl Jail {
             return Ok(jail);
         }
         jail.filter = Some(filter::Filter::new().map_err(failed())?);
+        for (index, _) in spec
+            .networks
+            .iter()
+            .enumerate()
+            .filter(|(_, nic)| is_qemu && nic.vhost)
+        {
+            jail.vhosts.insert(index, tap::open_vhost()?);
+        }
         let mut readable = vec![program.to_owned()];
         if !is_qemu {
             jail.spec.boot.firmware = uefi::for_cloud_hypervisor(spec)?.map(|path| Firmware {
@@ -190,6 +204,11 @@ impl Jail {
         Passed {
             serial_log: self.serial_log.as_ref().map(File::as_raw_fd),
             taps: self.taps.iter().map(File::as_raw_fd).collect(),
+            vhosts: self
+                .vhosts
+                .iter()
+                .map(|(index, file)| (*index, file.as_raw_fd()))
+                .collect(),
         }
     }
 
@@ -205,7 +224,10 @@ impl Jail {
         Entrance {
             // Cloud Hypervisor empties a log file that it opens itself.
             output: self.serial_log.take_if(|_| kind == VmmKind::CloudHypervisor),
-            passed: self.taps.drain(..).chain(self.serial_log.take()).collect(),
+            passed: (self.taps.drain(..).chain(self.serial_log.take()))
+                .chain(std::mem::take(&mut self.vhosts).into_values())
+                .collect(),
+            cores: dir.cores,
             // The guest's memory is a file, too.
             limit: file_limit(self.spec.memory.0),
             identity: user::Identity::new(self.confinement.user),
@@ -232,6 +254,7 @@ pub(crate) struct Entrance {
     output: Option<File>,
     /// These stay open, with their numbers.
     passed: Vec<File>,
+    cores: Option<CpuSet>,
     limit: Rlimit,
     identity: user::Identity,
     rules: Option<files::Rules>,
@@ -248,6 +271,10 @@ unsafe impl BeforeExec for Entrance {
         self.passed
             .iter()
             .try_for_each(|file| fcntl_setfd(file, FdFlags::empty()))?;
+        if let Some(cores) = &self.cores {
+            // This fails if the process has lost all of these cores since the node's start. The guest has to run all the same.
+            sched_setaffinity(None, cores).ok();
+        }
         let Some(filter) = &self.filter else { return Ok(()) };
         setrlimit(Resource::Fsize, self.limit)?;
         // The node may lock any amount.

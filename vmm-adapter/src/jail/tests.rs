@@ -190,6 +190,12 @@ fn a_broken_vmm_gets_no_file_no_connection_and_no_secret() {
         let gaps = a.dir.require(kind).unwrap().confinement.gaps;
         assert_eq!(gaps.is_empty(), gives_users, "{gaps:?}");
         let own = a.dir.seen_by(a.dir.user().unwrap());
+        let fallocate = |mode| {
+            format!(
+                "call({}, os.memfd_create('m'), {mode}, ctypes.c_long(0), ctypes.c_long(4096))",
+                libc::SYS_fallocate
+            )
+        };
         a.is_refused(&[
             &format!("open({:?})", node.path("public")),
             &format!("open({:?}, 'a')", node.path("public")),
@@ -204,7 +210,13 @@ fn a_broken_vmm_gets_no_file_no_connection_and_no_secret() {
             "socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)",
             &format!("call({}, 0, 0)", libc::SYS_io_uring_setup),
             "os.fork() or os._exit(0)",
+            &fallocate(0),
+            &fallocate(libc::FALLOC_FL_KEEP_SIZE),
         ]);
+        assert_eq!(
+            a.ask(&fallocate(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)),
+            "None"
+        );
         assert_eq!(
             a.ask("[name for name in os.environ if name.startswith(('UNIBODY', 'CARGO'))]"),
             "[]"
@@ -278,7 +290,7 @@ fn logs_are_appended_to_and_bounded() {
         fs::write(&serial, "before ").unwrap();
         let a = node.start("a", kind, "");
         a.ask("os.write(log, b'after')");
-        node.root.bound_logs("a");
+        node.root.bound_logs(&a.spec);
         assert_eq!(fs::read_to_string(&serial).unwrap(), "before after");
         let limit = logs::BYTES_MAX
             + if kind == VmmKind::Qemu {
@@ -295,7 +307,7 @@ fn logs_are_appended_to_and_bounded() {
                 "os.ftruncate({fd}, {}) or os.write({fd}, b'old')",
                 logs::ROTATE_BYTES
             ));
-            node.root.bound_logs("a");
+            node.root.bound_logs(&a.spec);
             a.ask(&format!("os.write({fd}, b'new')"));
             assert!(fs::read(&path).unwrap() == b"new");
             assert!(

@@ -315,8 +315,7 @@ fn load(
     seed: &[u8],
     play: impl FnOnce(&Process, &UnixStream, &Value) -> io::Result<()>,
 ) -> Result<(), VmmError> {
-    let loaded = launch(dir, spec, Some(seed), |process, config| {
-        let here = json!(config);
+    let loaded = launch(dir, spec, Some(seed), |process, here| {
         check_version(&Api::new(dir)?)?;
         let (path, url) = free_socket(dir)?;
         let wait = || {

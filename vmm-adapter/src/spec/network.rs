@@ -30,6 +30,15 @@ pub struct NetworkSpec {
     /// The MTU that the guest is told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
+    /// Under QEMU, the kernel moves the packets (vhost-net). Cloud Hypervisor has threads of its own for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vhost: bool,
+    /// The only addresses from which the guest can send in a bridged network. The cluster parses and enforces them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
+    /// All that may come in, besides replies. The cluster parses and enforces it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow: Option<Vec<String>>,
 }
 
 /// A TCP port of the guest that every node forwards, written as `"2222:22"`.
@@ -121,6 +130,10 @@ impl NetworkSpec {
                     "networks",
                     "the interface is not connected; give `network` or `tap`",
                 ));
+            }
+            None if !self.addresses.is_empty() || self.allow.is_some() => {
+                let problem = "your own tap is not filtered; remove `addresses` and `allow`, or use a `network` of a cluster";
+                return Err(invalid("networks.tap", problem));
             }
             None => {}
         }

@@ -8,6 +8,9 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use unibody_client::text;
 use unibody_client::vm_host::{NicLink, NicNeed, VmNeeds};
+use unibody_state::{
+    FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, Filter, VmRules,
+};
 use unibody_vmm_adapter::guest::BUILT_IN;
 use unibody_vmm_adapter::spec::{Boot, Firmware, Machine, NetworkSpec};
 use unibody_vmm_adapter::{VmSpec, VmmKind};
@@ -67,6 +70,7 @@ impl Definition {
             order: _,
             balance: _,
             display: _,
+            free_page_reporting: _,
             cdroms: _,
             machine: _,
             cloud_init: _,
@@ -105,9 +109,14 @@ impl Definition {
             network,
             tap,
             mac,
+            vhost,
             mtu: _,
+            addresses: _,
+            allow: _,
         } in networks
         {
+            // It opens code of the kernel to the guest.
+            all.extend(vhost.then(|| "vhost = true".to_owned()));
             all.extend((!tap.is_empty()).then(|| format!("tap = {tap:?}")));
             all.extend(
                 mac.iter()
@@ -120,36 +129,51 @@ impl Definition {
     /// What the VM needs, and the definition as JSON.
     pub(super) fn to_json(&self) -> Result<(VmNeeds, String), String> {
         let spec = &self.spec;
-        let nic = |nic: &NetworkSpec| NicNeed {
-            link: match &nic.network {
-                Some(network) => NicLink::Network(network.clone()),
-                None => NicLink::Tap(nic.tap.clone()),
-            },
-            mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
+        let nic = |nic: &NetworkSpec| {
+            Ok(NicNeed {
+                link: match &nic.network {
+                    Some(network) => NicLink::Network(network.clone()),
+                    None => NicLink::Tap(nic.tap.clone()),
+                },
+                mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
+                filter: Filter::parse(&nic.addresses, nic.allow.as_deref())?,
+            })
         };
         let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
         // Nodes with format 6 have no cloud-init, and boot only a kernel or a firmware that the definition names.
         let has_new_boot =
             spec.cloud_init.is_some() || spec.boot.kernel.is_none() && spec.boot.firmware.is_none();
+        let rules = VmRules {
+            nodes: spec.nodes.clone(),
+            apart: spec.apart.clone(),
+            order: spec.order,
+            stays: !spec.balance,
+        };
+        let is_filtered = |nic: &NetworkSpec| !nic.addresses.is_empty() || nic.allow.is_some();
+        let formats = [
+            (
+                FORMAT_WITH_FILTERS,
+                spec.free_page_reporting || spec.networks.iter().any(|nic| nic.vhost || is_filtered(nic)),
+            ),
+            (
+                FORMAT_WITH_MIGRATION,
+                spec.cpu.is_some() || rules != VmRules::default(),
+            ),
+            (
+                FORMAT_WITH_NETWORKS,
+                spec.cluster_key().is_some() || !spec.ha || spec.display || has_mtu || has_new_boot,
+            ),
+        ];
+        let format = formats.into_iter().find(|(_, is_needed)| *is_needed);
         let needs = VmNeeds {
             name: spec.name.clone(),
             memory: spec.memory.0,
             volumes: spec.volume_names().cloned().collect(),
-            nics: spec.networks.iter().map(nic).collect(),
+            nics: spec.networks.iter().map(nic).collect::<Result<_, String>>()?,
             publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
             ha: spec.ha,
-            rules: unibody_state::VmRules {
-                nodes: spec.nodes.clone(),
-                apart: spec.apart.clone(),
-                order: spec.order,
-                stays: !spec.balance,
-            },
-            has_cpu: spec.cpu.is_some(),
-            needs_format_9: spec.cluster_key().is_some()
-                || !spec.ha
-                || spec.display
-                || has_mtu
-                || has_new_boot,
+            format: format.map_or(FORMAT_OLDEST, |(format, _)| format),
+            rules,
         };
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         Ok((needs, text))

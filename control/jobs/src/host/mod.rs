@@ -5,8 +5,12 @@
 
 mod boot;
 mod definition;
+mod listing;
+mod memory;
 mod moves;
+mod saver;
 mod services;
+mod turns;
 mod variables;
 pub mod worker;
 
@@ -14,14 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use definition::Definition;
 pub(crate) use definition::check;
 pub use definition::{definition, spec_of};
+use listing::{Listed, Quiet};
+pub use memory::small_pages;
 use services::{Run, Services, note_file};
+use turns::Turns;
 use unibody_client::text::chain;
 use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic, not_served};
 use unibody_vmm_adapter::migration::Frozen;
@@ -37,18 +44,26 @@ const SAVE_PAUSE: Duration = Duration::from_millis(20);
 /// How long a node that stops waits for the end of its moves.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The control groups of VMMs.
+pub struct Scopes {
+    /// Puts the VMM with this process id into a group of its own.
+    pub enter: fn(&VmSpec, u32),
+    /// Limits the VM with this name and process id to so many percent of a core. Zero removes the limit.
+    pub limit_cpu: fn(&str, u32, u32) -> Result<(), String>,
+}
+
 /// Runs VMs in a runtime directory.
 pub struct Host {
     root: RuntimeRoot,
     services: Services,
     /// The VMs that were paused when they were last seen.
     paused: Mutex<BTreeSet<String>>,
-    /// The VMs that had a directory at the last listing.
-    kept: Mutex<Vec<String>>,
-    /// Those that ran, and were not fully confined.
-    unconfined: Mutex<Vec<String>>,
-    /// What is wrong with the VMs that ran at the last listing.
-    troubles: Mutex<BTreeMap<String, String>>,
+    /// What the last listing has found.
+    listed: Mutex<Listed>,
+    /// The VMs whose VMMs need not be asked until something changes.
+    quiet: Mutex<BTreeMap<String, Arc<Quiet>>>,
+    /// The limits of VMs, in percent of a core.
+    cpu_limits: Mutex<BTreeMap<String, u32>>,
     /// Events that are not recorded yet, by VM.
     events: Mutex<BTreeMap<String, String>>,
     /// Each start holds this for reading; see [`Host::block_starts`].
@@ -56,7 +71,8 @@ pub struct Host {
     is_stopping: AtomicBool,
     /// The guests that have lost their VMM in a move.
     frozen: Mutex<BTreeMap<String, Frozen>>,
-    on_start: fn(&VmSpec, u32),
+    turns: Turns,
+    scopes: Scopes,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -70,20 +86,24 @@ impl Host {
             services: Services::new(root.clone()),
             root,
             paused: Mutex::default(),
-            kept: Mutex::default(),
-            unconfined: Mutex::default(),
-            troubles: Mutex::default(),
+            listed: Mutex::default(),
+            quiet: Mutex::default(),
+            cpu_limits: Mutex::default(),
             events: Mutex::default(),
             starts: RwLock::default(),
             is_stopping: AtomicBool::new(false),
             frozen: Mutex::default(),
-            on_start: |_, _| {},
+            turns: Turns::for_this_machine(),
+            scopes: Scopes {
+                enter: |_, _| {},
+                limit_cpu: |_, _, _| Err("the node has no control groups".into()),
+            },
         }
     }
 
-    /// Has `on_start` called with the specification and the process id of each VM that is started.
-    pub fn on_start(mut self, on_start: fn(&VmSpec, u32)) -> Self {
-        self.on_start = on_start;
+    /// Puts each VM that is started into a control group.
+    pub fn with_scopes(mut self, scopes: Scopes) -> Self {
+        self.scopes = scopes;
         self
     }
 
@@ -133,6 +153,11 @@ impl Host {
         self.root.path().join(name).join("notices")
     }
 
+    /// Has the next listing ask the VM's VMM.
+    fn disturb(&self, name: &str) {
+        lock(&self.quiet).remove(name);
+    }
+
     fn set_paused(&self, name: &str, is_paused: bool) {
         match is_paused {
             true => lock(&self.paused).insert(name.to_owned()),
@@ -148,27 +173,6 @@ impl Host {
     /// The present specification of a running VM.
     fn spec(&self, name: &str) -> Result<VmSpec, String> {
         self.root.spec(name).map_err(|error| chain(&error))
-    }
-
-    /// Kills a highly available VM that has lost a disk, so that it is started again. Of any other VM that has, it
-    /// returns the trouble.
-    fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool) -> Option<String> {
-        let pid = self.pid(name);
-        let lost = lost_disks(vmm, name)?;
-        // The search takes time, in which the VM may have been restarted.
-        if self.services.is_starting(name) || self.is_moving(name) || self.pid(name) != pid {
-            return None;
-        }
-        let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
-        let text = match is_killed {
-            true => format!("{lost}; it is restarted"),
-            false => format!("{lost}: restart it with `unibody vm reboot {name} --timeout 0`"),
-        };
-        if lock(&self.troubles).get(name) != Some(&text) {
-            tracing::error!(vm = name, "{text}");
-            lock(&self.events).insert(name.to_owned(), text.clone());
-        }
-        (!is_killed).then_some(text)
     }
 
     fn try_stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), VmmError> {
@@ -298,6 +302,7 @@ impl VmHost for Host {
         instance: &dyn Fn(&str) -> u128,
     ) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
+        let _turn = self.turns.take();
         let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
         place(&mut spec, volumes, nics)?;
         // A move may have left its note before the VM was listed on this machine.
@@ -305,6 +310,7 @@ impl VmHost for Host {
         // The guest of an earlier run has ended, but its VMM may still be there.
         self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
             .map_err(|error| chain(&error))?;
+        memory::check(spec.memory.0)?;
         let (adapter, notice) = match vmm {
             Some(kind) => (kind.adapter(self.root.clone()), None),
             None => choose(&self.root, &spec, worker::needs_bios)
@@ -313,7 +319,7 @@ impl VmHost for Host {
         let start = || {
             let started = adapter.start(&spec)?;
             self.set_paused(&spec.name, false);
-            (self.on_start)(&spec, started.process.pid);
+            (self.scopes.enter)(&spec, started.process.pid);
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
@@ -361,7 +367,9 @@ impl VmHost for Host {
     }
 
     fn renew_sockets(&self, name: &str) -> Result<(), String> {
-        self.root.renew_sockets(name).map_err(|error| chain(&error))
+        let renewed = self.root.renew_sockets(name);
+        self.disturb(name);
+        renewed.map_err(|error| chain(&error))
     }
 
     fn act(
@@ -439,6 +447,7 @@ impl VmHost for Host {
                 Ok(())
             }
         };
+        self.disturb(name);
         done.map(|()| serde_json::Value::Null)
             .map_err(|error| chain(&error))
     }
@@ -460,6 +469,13 @@ impl VmHost for Host {
             Ok(definition) => definition,
             Err(why) => return vec![why],
         };
+        if let Some(Err(why)) = self
+            .pid(&spec.name)
+            .is_none()
+            .then(|| memory::check(spec.memory.0))
+        {
+            return vec![why];
+        }
         let mut errors = Vec::new();
         for kind in VmmKind::ALL
             .into_iter()
@@ -502,11 +518,19 @@ impl VmHost for Host {
     }
 
     fn unconfined(&self) -> Vec<String> {
-        lock(&self.unconfined).clone()
+        lock(&self.listed).unconfined.clone()
     }
 
     fn troubles(&self) -> BTreeMap<String, String> {
-        lock(&self.troubles).clone()
+        lock(&self.listed).troubles.clone()
+    }
+
+    fn notices(&self) -> Vec<String> {
+        Vec::from_iter(lock(&self.listed).small_pages.clone())
+    }
+
+    fn limit_cpu(&self, percent: BTreeMap<String, u32>) {
+        *lock(&self.cpu_limits) = percent;
     }
 
     fn take_events(&self) -> Vec<(String, String)> {
@@ -514,7 +538,7 @@ impl VmHost for Host {
     }
 
     fn kept(&self) -> Vec<String> {
-        lock(&self.kept).clone()
+        lock(&self.listed).kept.clone()
     }
 
     fn forget(&self, name: &str) -> Result<(), String> {
@@ -532,53 +556,7 @@ impl VmHost for Host {
     }
 
     fn running(&self) -> Result<Vec<String>, String> {
-        let (mut running, mut troubles) = (Vec::new(), BTreeMap::new());
-        let names = self.root.names().map_err(|error| chain(&error))?;
-        lock(&self.kept).clone_from(&names);
-        for name in names {
-            if self.is_moving(&name) {
-                self.services.resume(&name);
-                running.push(name);
-                continue;
-            }
-            let vmm = match self.find(&name) {
-                Ok(Some(vmm)) => vmm,
-                Ok(None) if self.services.end(&name) => continue,
-                // It may run, or its UEFI variables are being saved, so it must not be started anywhere. This does not
-                // affect the other VMs.
-                Ok(None) | Err(_) => {
-                    running.push(name);
-                    continue;
-                }
-            };
-            self.services.resume(&name);
-            // A VM whose VMM does not answer may still run.
-            let phase = vmm.status(&name).map(|status| status.phase);
-            let is_paused = matches!(phase, Ok(Phase::Paused));
-            self.set_paused(&name, is_paused);
-            if !matches!(phase, Ok(Phase::Ended(_))) {
-                troubles.extend(
-                    self.check_disks(&*vmm, &name, is_paused)
-                        .map(|text| (name.clone(), text)),
-                );
-                // The attempt at the time of the export may have failed.
-                if let Err(why) = self.renew_sockets(&name) {
-                    troubles.insert(name.clone(), format!("VM {name} can not reach a disk: {why}"));
-                }
-                self.root.bound_logs(&name);
-                running.push(name);
-            }
-        }
-        lock(&self.paused).retain(|name| running.contains(name));
-        *lock(&self.troubles) = troubles;
-        // This reads the files, since a VMM that does not answer has no status.
-        let has_gaps = |name: &&String| {
-            let state = self.root.running(name).ok().flatten();
-            state.is_some_and(|state| !state.confinement.gaps.is_empty())
-        };
-        let unconfined = running.iter().filter(has_gaps).cloned().collect();
-        *lock(&self.unconfined) = unconfined;
-        Ok(running)
+        self.list()
     }
 }
 

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use unibody_client::text::chain;
+use unibody_client::usage::guest_memory;
 use unibody_client::vm_host::{Progress, VmHost, VmMover, VmNeeds, VmNic};
 use unibody_vmm_adapter::VmmError;
 use unibody_vmm_adapter::migration::{self, Copying, Frozen};
 
 use super::definition::Definition;
 use super::services::{Run, note_file};
-use super::{Host, lock, place, socket_of};
+use super::{Host, lock, memory, place, socket_of};
 
 /// The first line of an offer. The disk for cloud-init follows it.
 #[derive(Serialize, Deserialize)]
@@ -41,13 +42,15 @@ impl Host {
         name: &str,
         step: impl FnOnce(&mut Option<Frozen>) -> Result<T, VmmError>,
     ) -> Result<T, String> {
-        let (before, mut frozen) = (self.pid(name), lock(&self.frozen).remove(name));
+        // Without the specification a new VMM could not be started, so there is none that would need it.
+        let (before, spec) = (self.pid(name), self.root.spec(name).ok());
+        let mut frozen = lock(&self.frozen).remove(name);
         let outcome = step(&mut frozen);
         lock(&self.frozen).extend(frozen.map(|frozen| (name.to_owned(), frozen)));
         if let Some(pid) = self.pid(name).filter(|pid| Some(*pid) != before)
-            && let Ok(spec) = self.root.spec(name)
+            && let Some(spec) = spec.or_else(|| self.root.spec(name).ok())
         {
-            (self.on_start)(&spec, pid);
+            (self.scopes.enter)(&spec, pid);
         }
         outcome.map_err(|error| chain(&error))
     }
@@ -57,6 +60,9 @@ impl VmMover for Host {
     fn inspect(&self, name: &str) -> Result<(VmNeeds, Vec<String>), String> {
         migration::check_runs(&self.root, name).map_err(|error| chain(&error))?;
         let spec = self.spec(name)?;
+        // The copy reads every page, and so the guest holds them all.
+        let held = self.pid(name).map_or(0, guest_memory);
+        memory::check(spec.memory.0.saturating_sub(held)).map_err(|why| format!("on its own node, {why}"))?;
         let disks = spec.volumes.iter().map(|volume| volume.name.clone()).collect();
         Ok((Definition { vmm: None, spec }.to_json()?.0, disks))
     }
@@ -116,11 +122,12 @@ impl VmMover for Host {
             })?;
         (vm.seed, vm.spec.name) = (parts.next().unwrap_or_default().to_vec(), name.to_owned());
         place(&mut vm.spec, volumes, nics)?;
+        memory::check(vm.spec.memory.0)?;
         remove(&self.root.uefi_variables(name))?;
         remove(&self.notices_file(name))?;
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
-                (self.on_start)(&vm.spec, pid)
+                (self.scopes.enter)(&vm.spec, pid)
             })?)
         };
         let loaded = self.services.start(

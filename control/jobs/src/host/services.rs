@@ -6,19 +6,19 @@
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{Builder, JoinHandle};
+use std::thread::Builder;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use unibody_vmm_adapter::{RuntimeRoot, VmSpec, boot_id};
 
+use super::saver::{Saver, Savers};
 use super::variables::{Job, NO_RUN, Step, is_same_instance};
 use super::worker;
 
-/// Pause between two looks at the UEFI variables, and after a failure.
+/// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The file that exists while a VM moves from or to this machine.
@@ -53,15 +53,14 @@ struct Threads {
     is_starting: bool,
     /// By the number of the drive.
     cdroms: BTreeMap<usize, CdromServer>,
-    saver: Option<JoinHandle<()>>,
-    /// When this is dropped, the saver saves for the last time.
-    keeps_saving: Option<mpsc::Sender<()>>,
+    saver: Option<Saver>,
 }
 
 /// The services for all VMs of a node.
 pub(super) struct Services {
     root: RuntimeRoot,
     vms: Mutex<BTreeMap<String, Threads>>,
+    savers: Savers,
 }
 
 impl Services {
@@ -69,6 +68,7 @@ impl Services {
         Services {
             root,
             vms: Mutex::default(),
+            savers: Savers::default(),
         }
     }
 
@@ -102,7 +102,7 @@ impl Services {
         };
         let former = self.vms().insert(name.clone(), starting);
         if let Some(saver) = former.and_then(|former| former.saver) {
-            saver.join().ok();
+            saver.wait();
         }
         let threads = self.prepare(spec, socket, run).and_then(|()| self.spawn(name));
         let outcome = threads.and_then(|threads| Ok((start()?, threads)));
@@ -192,21 +192,14 @@ impl Services {
                 run,
                 step: Step::Save,
             };
-            let (name, note) = (name.to_owned(), note_file(&self.root, name));
-            let (sender, receiver) = mpsc::channel();
-            threads.saver = Some(
-                Builder::new()
-                    .name("uefi".into())
-                    .spawn(move || save_changes(&name, &job, &note, &receiver))?,
-            );
-            threads.keeps_saving = Some(sender);
+            threads.saver = Some(self.savers.add(name, job, note_file(&self.root, name))?);
         }
         Ok(threads)
     }
 
     /// Resumes the services of a running VM that an earlier process of the node has started. After a failure the next
-    /// call tries again.
-    pub(super) fn resume(&self, name: &str) {
+    /// call tries again. Returns whether they run.
+    pub(super) fn resume(&self, name: &str) -> bool {
         let mut vms = self.vms();
         if !vms.contains_key(name) {
             match self.spawn(name) {
@@ -217,6 +210,7 @@ impl Services {
                 ),
             }
         }
+        vms.contains_key(name)
     }
 
     /// Ends the services of a VM whose process has ended. Returns false while its variables are still being saved.
@@ -228,37 +222,11 @@ impl Services {
         let Some(threads) = vms.get_mut(name).filter(has_ended) else {
             return true;
         };
-        threads.keeps_saving = None;
-        let is_saved = threads.saver.as_ref().is_none_or(JoinHandle::is_finished);
+        let is_saved = threads.saver.as_ref().is_none_or(Saver::finish);
         if is_saved {
             vms.remove(name);
         }
         is_saved
-    }
-}
-
-/// Saves the variables whenever their file has changed and there is no `note` of a move, until the sender of `end` is dropped.
-fn save_changes(name: &str, job: &Job, note: &Path, end: &mpsc::Receiver<()>) {
-    let (mut saved, mut seen, mut has_failed) = (None, None, false);
-    loop {
-        let is_last = end.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
-        let modified = job.file.metadata().and_then(|meta| meta.modified()).ok();
-        if modified != saved && !note.exists() {
-            let outcome = worker::copy_variables(job);
-            match &outcome {
-                // Time stamps are coarse: a write right after the first look may have left the same one.
-                Ok(()) if modified == seen => saved = modified,
-                Err(error) if !has_failed => tracing::warn!(
-                    vm = name,
-                    "VM {name}: its UEFI variables are not saved yet: {error:#}"
-                ),
-                _ => {}
-            }
-            (seen, has_failed) = (modified, outcome.is_err());
-        }
-        if is_last {
-            return;
-        }
     }
 }
 

@@ -82,6 +82,7 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         balance,
         ha,
         display,
+        free_page_reporting,
         cdroms,
         publish,
         boot: _,
@@ -90,7 +91,7 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         volumes: _,
         networks: _,
     } = one;
-    assert!(!ha && display && !cdroms.is_empty() && !publish.is_empty());
+    assert!(!ha && display && free_page_reporting && !cdroms.is_empty() && !publish.is_empty());
     assert!(cpu.is_some() && !nodes.is_empty() && apart.is_some() && order.is_some() && !balance);
     let cloud_init = cloud_init.unwrap();
     assert!(cloud_init.password.is_some() && cloud_init.user_data.is_some());
@@ -225,13 +226,27 @@ fn a_definition_without_new_keys_is_stored_as_before() {
         r#""boot":{"kernel":"/boot/vmlinuz"},"volumes":[{"name":"root","socket":"/0","queues":1}],"#,
         r#""networks":[{"tap":"t"}]}}"#
     );
-    assert_eq!((definition.as_str(), needs.needs_format_9), (released, false));
+    assert_eq!((definition.as_str(), needs.format), (released, 6));
     let newer = ["display = true", "ha = false", "cdroms = ['c']"].map(|key| format!("{key}{text}"));
     let boots = ["", "uefi = true"].map(|key| text.replace("kernel = \"/boot/vmlinuz\"", key));
     let tables = ["mtu = 1400", "[cloud_init]\ninstance = 'i'"].map(|end| format!("{text}{end}"));
     for text in newer.into_iter().chain(boots).chain(tables) {
-        assert!(host().check(&text).unwrap().0.needs_format_9, "{text}");
+        assert_eq!(host().check(&text).unwrap().0.format, 9, "{text}");
     }
+    let nic = |key| format!("{TEXT}[[networks]]\nnetwork = 'n'\n{key}");
+    let keys = ["vhost = true", "allow = []", "addresses = ['::1']"].map(nic);
+    for text in keys
+        .into_iter()
+        .chain([format!("free_page_reporting = true{text}")])
+    {
+        assert_eq!(host().check(&text).unwrap().0.format, 20, "{text}");
+    }
+    assert!(
+        host()
+            .check(&nic("allow = ['ssh']"))
+            .unwrap_err()
+            .starts_with("networks.allow: \"ssh\"")
+    );
 }
 
 #[test]

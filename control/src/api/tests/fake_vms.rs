@@ -84,9 +84,8 @@ fn needs(definition: &Value) -> VmNeeds {
         nics: Vec::new(),
         publish: Vec::new(),
         ha: true,
-        needs_format_9: false,
         rules: Default::default(),
-        has_cpu: false,
+        format: 0,
     };
     for word in definition["keys"].as_array().into_iter().flatten() {
         let (key, value) = word.as_str().unwrap().split_once('=').unwrap();
@@ -95,9 +94,12 @@ fn needs(definition: &Value) -> VmNeeds {
             NicNeed {
                 link: link(parts.next().unwrap()),
                 mac: parts.next(),
+                filter: Default::default(),
             }
         };
-        needs.needs_format_9 |= key != "tap";
+        if key != "tap" {
+            needs.format = unibody_state::FORMAT_WITH_NETWORKS;
+        }
         match key {
             "net" => needs.nics.push(nic(NicLink::Network)),
             "tap" => needs.nics.push(nic(NicLink::Tap)),

@@ -97,9 +97,8 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
         nics: Vec::new(),
         publish: Vec::new(),
         ha: true,
-        needs_format_9: false,
         rules: Default::default(),
-        has_cpu: false,
+        format: 0,
     };
     let mut state = Control::default();
     assert!(check_names(&state, &needs(48, 48)).is_ok());

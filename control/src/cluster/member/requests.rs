@@ -131,6 +131,7 @@ impl Member {
         (status.vms, status.paused, status.vm_errors) =
             (self.vms.running(), self.vms.paused(), self.vms.errors());
         status.notices.extend(self.context.cluster.notices());
+        status.notices.extend(self.vms.notices());
         status.departures = self.vms.departures();
         status.unconfined_vms = self.vms.unconfined();
         status.gone = self.reports.nodes_down();

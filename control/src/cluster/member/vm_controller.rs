@@ -172,6 +172,7 @@ impl VmController {
         if due && !self.is_listing {
             self.is_listing = true;
             let (host, dir) = (Arc::clone(&self.host), context.state_dir.clone());
+            host.limit_cpu(cpu_limits(&context.cluster.view().state, context.me));
             context.spawn_or_abort("vms", move || {
                 let running = host.running();
                 Input::VmsListed(running.map(|names| {
@@ -220,6 +221,10 @@ impl VmController {
 
     pub(super) fn unconfined(&self) -> Vec<String> {
         self.host.unconfined()
+    }
+
+    pub(super) fn notices(&self) -> Vec<String> {
+        self.host.notices()
     }
 
     /// The names of the paused VMs.
@@ -615,6 +620,17 @@ impl VmController {
             Input::VmWorkDone(name, if was_cancelled { Ok(()) } else { outcome })
         });
     }
+}
+
+/// The limits of the VMs on a node, in percent of a core.
+fn cpu_limits(state: &State, me: NodeId) -> BTreeMap<String, u32> {
+    let counts = state.vms.counts();
+    let placed = counts.nodes.get(&me).into_iter().flat_map(|placed| &placed.vms);
+    let limit = |name: &String| {
+        let percent = state.vms.get(name)?.limit.cpu_percent;
+        (percent > 0).then(|| (name.clone(), percent))
+    };
+    placed.filter_map(limit).collect()
 }
 
 /// How long the guest of a VM that runs here may take to shut down, or `None` if the VM should keep running.

@@ -10,6 +10,7 @@ mod format_16;
 mod format_17;
 mod format_18;
 mod format_19;
+mod format_20;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

@@ -302,8 +302,10 @@ export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
       label: strict ? 'Turn strict off' : 'Turn strict on',
       title: `Turn strict ${strict ? 'off' : 'on'} for the network ${name}`,
       role,
-      applies: kind === 'nat',
-      text: 'In a strict network, a guest can send only from its own MAC and address. Guests that route need it off.',
+      text:
+        kind === 'nat'
+          ? 'In a strict network, a guest can send only from its own MAC and address. Guests that route need it off.'
+          : 'In a strict network, a guest can send only from its own MAC, without VLAN tags, and cannot act as a DHCP server or an IPv6 router.',
       plan: () =>
         call<'NetworkEdit'>(
           ['network', 'edit', name, '--strict', strict ? 'off' : 'on'],

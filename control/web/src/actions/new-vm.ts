@@ -2,10 +2,13 @@
 
 import { stringify } from 'smol-toml';
 import { randomId, url, words } from '../format';
-import { images, may, networks } from '../state';
+import { images, live, may, networks } from '../state';
 import type { Spec } from '../types';
 import { type Action, type Choice, type Field, type Files, flag, job, sizeOf, type Values } from './action';
 import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
+
+/** Nodes of a cluster with an older control format would refuse the key. */
+const FORMAT_WITH_BALLOON = 20;
 
 const hasImage = (v: Values) => v.kind === 'image';
 
@@ -109,6 +112,7 @@ function specOf(v: Values, isos: unknown[]): Spec {
     vmm: isos.length || v.qemu ? 'qemu' : undefined,
     ha: !!v.ha,
     display: true,
+    free_page_reporting: (!v.windows && (live.value?.status.format ?? 0) >= FORMAT_WITH_BALLOON) || undefined,
     cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
     publish: words(v.publish),
     boot: v.uefi ? { uefi: true, variables: volume('.uefi') } : {},

@@ -1,12 +1,24 @@
 // What can be done with a VM, or with several.
 
-import { count, parseSize, some, url } from '../format';
+import { count, figure, parseSize, some, url } from '../format';
 import { volumes } from '../state';
 import type { Api, Vm } from '../types';
 import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
 import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
 import { NAME, namesOf, nodeField, repositoryField } from './parts';
 import { limitAction } from './volumes';
+
+/** Bytes of a megabit. */
+const MBIT = 125_000;
+const CAP = { type: 'number', optional: true, half: true } as const;
+
+export const capOf = ({ limit }: Vm) =>
+  [
+    limit?.cpu_percent && `${figure(limit.cpu_percent)} % of a core`,
+    limit?.network && `${figure(limit.network / MBIT)} Mbit/s`,
+  ]
+    .filter(Boolean)
+    .join(' and ');
 
 const power = (name: string, verb: string) => call(['vm', verb, name], 'POST', url`/v1/vms/${name}/${verb}`);
 const start = (name: string, node?: string) =>
@@ -85,6 +97,31 @@ export function vmActions(vm: Vm) {
     backUp,
     clone: cloneAction({ kind: 'vm', name }),
     limit: { ...limitAction({ kind: 'vm', name }, limited?.limit), applies: vm.volumes.length > 0 },
+    cap: {
+      label: 'Cap CPU and network',
+      title: `Cap the CPU and network of ${name}`,
+      role,
+      text: 'This applies at once. Each interface gets the rate in each direction. An empty field means no limit.',
+      fields: [
+        { ...CAP, key: 'percent', label: 'CPU in % of one core', min: 10, value: String(vm.limit?.cpu_percent || '') },
+        {
+          ...CAP,
+          key: 'mbit',
+          label: 'Network in Mbit/s',
+          min: 2,
+          value: String(Math.ceil((vm.limit?.network ?? 0) / MBIT) || ''),
+        },
+      ],
+      plan(v) {
+        const [percent, mbit] = [Number(v.percent), Number(v.mbit)];
+        return call<'VmLimitChange'>(
+          ['vm', 'limit', name, '--cpu', `${percent}%`, '--network', `${mbit}Mbit`],
+          'POST',
+          url`/v1/vms/${name}/limit`,
+          { cpu_percent: percent, network: mbit * MBIT },
+        );
+      },
+    },
     kill: {
       label: 'Power off',
       title: `Power off ${name}`,

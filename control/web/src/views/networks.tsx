@@ -18,11 +18,9 @@ function Network({ network }: { network: Api['NetworkSummary'] }) {
           Subnet: network.subnet,
           Gateway: network.gateway,
           MTU: network.mtu,
-          Strict:
-            kind === 'nat' &&
-            (network.strict
-              ? 'On: guests send only from their own addresses'
-              : 'Off: guests can spoof each other’s addresses'),
+          Strict: network.strict
+            ? `On: guests send only from their own ${kind === 'nat' ? 'addresses' : 'MACs'}`
+            : 'Off: guests can spoof each other’s addresses',
           Interface: network.interface,
           VLAN: network.vlan,
           Except: Object.entries(exceptions)

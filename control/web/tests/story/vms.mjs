@@ -198,4 +198,6 @@ export async function limit({ admin }) {
   await admin.sees('at most 500 IOPS and 20 MiB/s');
   await admin.choose('copy', 'Limit', { IOPS: '', 'Bandwidth in MiB/s': '' });
   await admin.main.getByText('· at most').waitFor({ state: 'detached' });
+  await admin.choose('copy', 'Cap CPU and network', { 'Network in Mbit/s': '100' });
+  await admin.sees('100 Mbit/s');
 }

@@ -17,7 +17,7 @@ use unibody_jobs::image::Format;
 use unibody_jobs::task::Files;
 use unibody_jobs::vm::create::{CreateVm, check_format, names_image};
 use unibody_jobs::vm::{keys, user_data};
-use unibody_state::DEFAULT_NETWORK;
+use unibody_state::{DEFAULT_NETWORK, FORMAT_WITH_FILTERS};
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, CDROMS_MAX, Machine, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NetworkSpec, Publish,
     VmSpec, VolumeSpec,
@@ -196,6 +196,8 @@ impl CreateArgs {
             serial_log: None,
             ha: !self.no_ha,
             display: true,
+            // Windows has no driver for it.
+            free_page_reporting: !self.windows,
             cdroms: (1..=self.iso.len())
                 .map(|number| self.volume_name(&format!(".iso{number}")))
                 .collect(),
@@ -242,8 +244,10 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
     let status = client.status()?;
     check_format(&status)?;
     let caller = out.caller();
+    let mut spec = args.spec(&caller)?;
+    spec.free_page_reporting &= status.format >= FORMAT_WITH_FILTERS;
     let job = CreateVm {
-        spec: args.spec(&caller)?,
+        spec,
         image: args.image.clone(),
         format: args.format,
         isos: args.iso.clone(),

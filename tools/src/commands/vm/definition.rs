@@ -234,6 +234,14 @@ fn summary(spec: &VmSpec) -> String {
             Some(network) => row("network", network),
             None => row("tap", &nic.tap),
         }
+        if !nic.addresses.is_empty() {
+            row("  from", &nic.addresses.join(", "));
+        }
+        match nic.allow.as_deref() {
+            Some([]) => row("  allow", "only replies"),
+            Some(rules) => row("  allow", &rules.join(", ")),
+            None => {}
+        }
     }
     for ports in &spec.publish {
         row("publish", &String::from(*ports));

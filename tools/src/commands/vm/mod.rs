@@ -64,8 +64,8 @@ enum VmCommand {
     /// Live-migrate a VM to another node, with a short pause. If the migration fails, the VM keeps running on the source.
     #[command(visible_alias = "migrate")]
     Move(moves::MoveArgs),
-    /// Limit the IOPS or bandwidth of each volume that a VM has now.
-    Limit(super::limit::LimitArgs),
+    /// Limit the CPU and network of a VM, or the IOPS and bandwidth of each volume that it has now.
+    Limit(super::limit::VmLimitArgs),
     /// Log in to a guest with ssh, through any node.
     Ssh(remote::SshArgs),
     /// Serve the screen of a VM at a local port, for a VNC viewer.
@@ -409,7 +409,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             out.done("", &json!({ "of": clones.name, "vms": vms }))?;
         }
         VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
-        VmCommand::Limit(args) => super::limit::run(&Target::Cluster(client), args, true, out)?,
+        VmCommand::Limit(args) => super::limit::of_vm(client, args, out)?,
         VmCommand::Move(args) => moves::run(&client, args, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,
         VmCommand::Set(args) => definition::set(&client, &args, out)?,

@@ -389,6 +389,7 @@ pub(crate) fn vm(state: &State, name: &str, vm: &Vm, runs: Option<bool>) -> VmSu
         nics: vm.nics.iter().map(nic).collect(),
         publish: vm.publish.iter().map(ToString::to_string).collect(),
         ha: vm.ha,
+        limit: (vm.limit != Default::default()).then(|| vm.limit.into()),
         moving: vm.moving().map(|open| of_move(state, name, open, None)),
         ..VmSummary::default()
     }

@@ -52,6 +52,9 @@ struct Note {
     /// For each NIC, the addresses to which the source has bound the guest. Older programs send none.
     #[serde(default)]
     bound: Vec<Option<crate::network::Binding>>,
+    /// The same for the MACs alone.
+    #[serde(default)]
+    macs: Vec<Option<unibody_state::Mac>>,
 }
 
 /// A volume as the guest has it.

@@ -138,6 +138,7 @@ impl<'a> Source<'a> {
             volumes: Vec::new(),
             nics,
             bound: crate::network::bindings(&context.state_dir, part.name),
+            macs: crate::network::macs(&context.state_dir, part.name),
         };
         let mut source = Source {
             part,

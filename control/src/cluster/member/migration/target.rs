@@ -77,16 +77,15 @@ impl Move<'_> {
             return Err("it has a bad link to another node: see `unibody status`".into());
         }
         let nic = |(index, link): (usize, &unibody_state::Link)| {
-            let defined = vm
-                .nics
-                .get(index)
-                .filter(|nic| nic.link == *link)
-                .and_then(|nic| nic.mac.zip(nic.address));
-            let (mac, address) = theirs.bound.get(index).copied().flatten().or(defined).unzip();
+            let defined = vm.nics.get(index).filter(|nic| nic.link == *link);
+            let (mac, address) = theirs.bound.get(index).copied().flatten().unzip();
+            let mac = mac.or(theirs.macs.get(index).copied().flatten());
             Nic {
                 link: link.clone(),
-                mac,
-                address,
+                mac: mac.or(defined.and_then(|nic| nic.mac)),
+                address: address.or(defined.and_then(|nic| nic.address)),
+                // Filters follow the control state, and not what a VM was started with.
+                filter: Default::default(),
             }
         };
         (vm.epoch, vm.nics) = (number, theirs.nics.iter().enumerate().map(nic).collect());

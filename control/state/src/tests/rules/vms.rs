@@ -45,6 +45,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             .get(network)
             .map_or(Link::Tap("t".into()), |name| nic(name).link),
         mac: mac.map(|last| Mac([0x52, 0, 0, 0, 0, last])),
+        filter: Default::default(),
     });
     let publish = prop::option::weighted(0.3, 0u16..3);
     let options = (prop::collection::vec(nic, 0..3), publish, any::<bool>()).prop_map(|(nics, port, ha)| {
@@ -267,6 +268,7 @@ fn a_running_vm_with_a_tap_is_fenced_after_an_upgrade_and_keeps_its_mac() {
     let nics = vec![NicSpec {
         link: Link::Tap("t0".into()),
         mac: None,
+        filter: Default::default(),
     }];
     let options = VmOptions {
         nics,

@@ -44,6 +44,7 @@ function useColumns(): Column<Vm>[] {
   );
   const load = (vm: Vm) => loadOf(`vm/${vm.name}`);
   const cpu = (vm: Vm) => load(vm)?.cpu ?? 0;
+  const held = (vm: Vm) => (vm.state !== 'stopped' && load(vm)?.memory) || 0;
   const backedUp = (vm: Vm) => last.get(vm.name) ?? 0;
   return [
     { title: 'Name', cell: (vm) => <LinkTo list="vms" name={vm.name} />, sort: (vm) => vm.name },
@@ -65,6 +66,14 @@ function useColumns(): Column<Vm>[] {
       sort: cpu,
     },
     { title: 'Memory', width: 100, from: 700, kind: 'number', cell: (vm) => bytes(vm.memory), sort: (vm) => vm.memory },
+    {
+      title: 'Holds',
+      width: 100,
+      from: 1150,
+      kind: 'number',
+      cell: (vm) => held(vm) > 0 && bytes(held(vm)),
+      sort: held,
+    },
     {
       title: 'IOPS',
       width: 90,

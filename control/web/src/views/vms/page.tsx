@@ -1,13 +1,13 @@
 // One VM: its state, its controls, and its tabs.
 
 import { useMemo, useRef } from 'preact/hooks';
-import { addVolumeAction, removeVolumeAction, vmActions } from '../../actions/vms';
+import { addVolumeAction, capOf, removeVolumeAction, vmActions } from '../../actions/vms';
 import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
 import { bytes, figure, url } from '../../format';
 import { ActionButton, Menu } from '../../forms/menu';
 import { OpenTasks } from '../../forms/open-tasks';
-import { allVolumes, may, vms } from '../../state';
+import { allVolumes, loadOf, may, vms } from '../../state';
 import type { Api, Spec, Vm, VmDetail } from '../../types';
 import { Card, Empty, Facts, Item, Loading, Missing, Page, Tabs } from '../../ui/layout';
 import { Badge, LinkTo, Notice } from '../../ui/marks';
@@ -88,6 +88,7 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
 
 function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
   const spec = detail?.definition.spec;
+  const held = vm.state !== 'stopped' && loadOf(`vm/${vm.name}`)?.memory;
   const gaps = detail?.process?.status?.confinement?.gaps ?? [];
   return (
     <>
@@ -97,7 +98,8 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
             of={{
               Node: vm.node && vm.state !== 'stopped' && <LinkTo list="nodes" name={vm.node} />,
               CPUs: spec?.vcpus,
-              Memory: bytes(vm.memory),
+              Memory: bytes(vm.memory) + (held ? `; it holds ${bytes(held)} on its node` : ''),
+              'At most': capOf(vm),
               Networks:
                 vm.nics
                   ?.map((nic) => [nic.network ?? nic.tap, nic.address ?? nic.mac].filter(Boolean).join(': '))

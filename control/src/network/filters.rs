@@ -1,0 +1,229 @@
+//! Filters what guests send and receive: strict networks, allow lists and limits on traffic. Each node has one table of nftables for
+//! its own taps.
+//!
+//! The rules keep no state, because tracked connections would not follow a guest to another node.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use unibody_state::{Allow, Mac, Nic, NodeId, Prefix, Service, State, Vm};
+
+use super::records::{Records, Tap};
+use super::rules;
+use super::tool::{NFT, nft};
+
+/// What passes every allow list: the replies to the guest, and what it needs to get an address and to find its neighbours.
+const REPLIES: &str = "ether type != { ip, ip6, arp } drop
+ether type arp return
+tcp flags & (syn | ack) != syn return
+udp dport 32768-65535 return
+udp sport 67 udp dport 68 return
+udp sport 547 udp dport 546 return
+icmp type { echo-reply, destination-unreachable, time-exceeded, parameter-problem } return
+icmpv6 type { echo-reply, destination-unreachable, time-exceeded, parameter-problem, packet-too-big } return
+icmpv6 type { mld-listener-query, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert } return
+ip protocol igmp return
+# The first fragment decides. One at offset 1 could overwrite the flags of TCP.
+ip frag-off & 0x1fff > 1 return
+frag frag-off > 1 return
+";
+
+/// The rules that were written last, and how `nft` listed them then.
+#[derive(Default)]
+pub(super) struct Filters(Option<(String, Option<String>)>);
+
+impl Filters {
+    /// Call this before a new tap joins its bridge.
+    pub(super) fn reconcile(
+        &mut self,
+        me: NodeId,
+        state: &State,
+        records: &Records,
+        notices: &mut BTreeSet<String>,
+    ) -> Result<(), String> {
+        let table = format!("unibody_strict_{:016x}", me.0);
+        let body = table_body(state, records, notices);
+        let mut text = rules::delete(&table);
+        if !body.is_empty() {
+            text += &format!("table bridge {table} {{\n{body}}}\n");
+        }
+        let list = || {
+            (!body.is_empty())
+                .then(|| NFT.run(&["list", "table", "bridge", &table]))
+                .transpose()
+        };
+        if !self
+            .0
+            .as_ref()
+            .is_some_and(|(written, listed)| *written == text && list().as_ref() == Ok(listed))
+        {
+            nft(&text)?;
+            self.0 = Some((text, list()?));
+        }
+        Ok(())
+    }
+}
+
+/// The NIC of the present definition for a tap. The definition may have got another MAC since the VM's start.
+fn nic_of<'a>(vm: &'a Vm, tap: &Tap) -> Option<&'a Nic> {
+    let alike = || {
+        vm.all_nics()
+            .filter(|nic| nic.network() == tap.network.as_deref())
+    };
+    alike()
+        .find(|nic| nic.mac == tap.mac())
+        .or_else(|| alike().next())
+}
+
+fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) -> String {
+    let (mut body, mut jumps) = (String::new(), [Vec::new(), Vec::new()]);
+    for (name, tap) in records
+        .iter()
+        .flat_map(|(name, record)| record.taps.iter().map(move |tap| (name, tap)))
+    {
+        let Some(network) = tap.network.as_ref().and_then(|name| state.networks.get(name)) else {
+            continue;
+        };
+        let vm = state.vms.get(name);
+        let filter = vm.and_then(|vm| nic_of(vm, tap)).map(|nic| &nic.filter);
+        let addresses = filter.map_or(&[][..], |filter| &filter.addresses);
+        let bound = match (tap.guest, tap.mac()) {
+            _ if !network.strict && addresses.is_empty() => String::new(),
+            (Some((mac, address)), _) => own_mac(mac) + &nat_address(address),
+            (None, Some(mac)) if network.subnet().is_none() => own_mac(mac) + &bridged(mac, addresses),
+            _ => {
+                notices.insert(format!("an older version has started VM {name}, so it is not bound to its addresses: restart or move it"));
+                String::new()
+            }
+        };
+        let rate = match vm.map_or(0, |vm| vm.limit.network) {
+            0 => String::new(),
+            bytes => format!("limit rate over {bytes} bytes/second drop\n"),
+        };
+        // What the rules drop must not use up the rate. So the rules return what may pass, and the rate comes after them.
+        let allowed = filter.and_then(|filter| filter.allow.as_deref()).map(allow_list);
+        for ((ending, rules), jumps) in [("", bound), ("_in", allowed.unwrap_or_default())]
+            .into_iter()
+            .zip(&mut jumps)
+        {
+            if !rules.is_empty() || !rate.is_empty() {
+                let chain = format!("{}{ending}", tap.name);
+                body += &format!(
+                    "chain {chain}_rules {{\n{rules}}}\nchain {chain} {{\njump {chain}_rules\n{rate}}}\n"
+                );
+                jumps.push(format!("\"{}\" : goto {chain}", tap.name));
+            }
+        }
+    }
+    for ((hook, port), jumps) in [("prerouting", "iifname"), ("postrouting", "oifname")]
+        .into_iter()
+        .zip(jumps)
+    {
+        if !jumps.is_empty() {
+            let jumps = jumps.join(", ");
+            body += &format!(
+                "chain {hook} {{ type filter hook {hook} priority -280; {port} vmap {{ {jumps} }}; }}\n"
+            );
+        }
+    }
+    body
+}
+
+/// A request of DHCP names its client once more.
+fn own_mac(mac: Mac) -> String {
+    let number = mac.to_string().replace(':', "");
+    format!(
+        "ether saddr != {mac} drop\narp saddr ether != {mac} drop\nudp dport 67 @th,288,48 != 0x{number} drop\n"
+    )
+}
+
+/// The rules of the network drop all but IPv4, ARP and RARP.
+fn nat_address(address: Ipv4Addr) -> String {
+    format!(
+        "arp saddr ip != {{ 0.0.0.0, {address} }} drop
+        ip saddr 0.0.0.0 udp sport 68 udp dport 67 return
+        ip saddr != {address} drop\n"
+    )
+}
+
+/// The link-local address that follows from a MAC (RFC 4291).
+fn link_local(Mac([a, b, c, d, e, f]): Mac) -> Prefix {
+    IpAddr::V6(Ipv6Addr::from([
+        0xfe,
+        0x80,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0,
+        a ^ 2,
+        b,
+        c,
+        0xff,
+        0xfe,
+        d,
+        e,
+        f,
+    ]))
+    .into()
+}
+
+fn source(prefix: Prefix) -> String {
+    let family = if prefix.first().is_ipv4() { "ip" } else { "ip6" };
+    format!("{family} saddr {prefix}")
+}
+
+/// Drops VLAN tags, and what only the network's DHCP servers and routers may send. A VMM announces a guest that has moved by RARP.
+fn bridged(mac: Mac, addresses: &[Prefix]) -> String {
+    let mut text = "ether type != { ip, ip6, arp, 0x8035 } drop
+        udp dport { 68, 546 } drop
+        icmpv6 type { nd-router-advert, nd-redirect } drop\n"
+        .to_owned();
+    if addresses.is_empty() {
+        return text;
+    }
+    let (mut foreign_target, mut own) = (String::new(), String::new());
+    for prefix in addresses.iter().copied().chain([link_local(mac)]) {
+        own += &format!("{} return\n", source(prefix));
+        match prefix.first() {
+            IpAddr::V4(_) => own += &format!("arp saddr ip {prefix} return\n"),
+            IpAddr::V6(first) => {
+                foreign_target += &format!("@th,64,128 & {:#x} != {:#x} ", prefix.mask(), first.to_bits())
+            }
+        }
+    }
+    text += &format!(
+        "icmpv6 type nd-neighbor-advert {foreign_target}drop
+        ether type 0x8035 return
+        arp saddr ip 0.0.0.0 return
+        ip saddr 0.0.0.0 udp sport 68 udp dport 67 return
+        ip6 saddr :: icmpv6 type {{ nd-neighbor-solicit, nd-router-solicit, mld-listener-report, mld2-listener-report }} return
+        {own}drop\n"
+    );
+    text
+}
+
+fn allow_list(list: &[Allow]) -> String {
+    let mut text = REPLIES.to_owned();
+    for Allow { service, from } in list {
+        let ports =
+            |protocol, first, last| vec![format!("{protocol} dport >= {first} {protocol} dport <= {last}")];
+        let matches = match (*service, from.map(|from| from.first().is_ipv4())) {
+            (Service::All, _) => vec![String::new()],
+            (Service::Tcp(first, last), _) => ports("tcp", first, last),
+            (Service::Udp(first, last), _) => ports("udp", first, last),
+            (Service::Ping, is_ipv4) => {
+                let kinds = [("icmp", true), ("icmpv6", false)].into_iter();
+                let kinds = kinds.filter(|(_, of_ipv4)| is_ipv4.is_none_or(|is_ipv4| is_ipv4 == *of_ipv4));
+                kinds
+                    .map(|(kind, _)| format!("{kind} type echo-request"))
+                    .collect()
+            }
+        };
+        for service in matches {
+            text += &format!("{} {service} return\n", from.map(source).unwrap_or_default());
+        }
+    }
+    text + "drop\n"
+}
