@@ -16,6 +16,7 @@ mod bench;
 mod commands;
 mod daemon;
 mod demo;
+mod doctor;
 mod flags;
 mod machine;
 mod output;
@@ -56,6 +57,8 @@ enum Command {
     Node(node::NodeCommand),
     /// Show nodes, disks, volumes, VMs, redundancy, what is being healed and when it will be done.
     Status(StatusArgs),
+    /// Check this machine for what will hurt later, and say how to fix it. Exits with 1 if it finds something.
+    Doctor(commands::doctor::DoctorArgs),
     /// Show the current load of VMs and volumes: requests, bandwidth, latency, CPU and memory.
     Top(top::TopArgs),
     /// Show the load of the cluster, a node or a VM in the last hours or days.
@@ -149,6 +152,7 @@ fn main() -> ExitCode {
         Command::Serve(args) => serve::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Node(command) => node::run(command, out).map(|()| ExitCode::SUCCESS),
         Command::Status(args) => output::status(&args.node, out).map(|()| ExitCode::SUCCESS),
+        Command::Doctor(args) => commands::doctor::run(&args, out),
         Command::Top(args) => top::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Events(args) => events::run(&args, out).map(|()| ExitCode::SUCCESS),
         Command::Cluster(command) => cluster::run(command, out).map(|()| ExitCode::SUCCESS),

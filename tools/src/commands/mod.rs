@@ -6,6 +6,7 @@ pub(crate) mod certificate;
 pub(crate) mod cluster;
 mod detach;
 pub(crate) mod disk;
+pub(crate) mod doctor;
 mod drain;
 pub(crate) mod drill;
 pub(crate) mod events;

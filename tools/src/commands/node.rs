@@ -1,6 +1,6 @@
 //! `unibody node`: founds and joins clusters, runs nodes, and lists, drains and removes them.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use super::drain::wait_empty;
 use super::node_vms;
 use crate::daemon::log::LogArgs;
 use crate::daemon::node::{MOVE, join_token, join_token_for, reaches_far, run_node};
-use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, is_here};
+use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, is_here, local_address};
 use crate::flags::{SECONDS_MAX, whole_disk_path};
 use crate::machine::Machine;
 use crate::output;
@@ -231,16 +231,6 @@ pub(crate) fn check_address(listen: &str, address: &str, seeds: &[String]) -> Re
         "unibody: only this machine can reach the node at {address}. Before nodes on other machines join, {MOVE}"
     );
     Ok(())
-}
-
-/// The address of this machine that it uses to reach a node.
-pub(crate) fn local_address(node: &str) -> Result<IpAddr> {
-    let there = node.to_socket_addrs()?.next().context("it has no address")?;
-    let any = if there.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any)?;
-    // This sends nothing. The system only chooses the local address.
-    socket.connect(there)?;
-    Ok(socket.local_addr()?.ip())
 }
 
 /// Refuses a directory whose path is too long for sockets in it.

@@ -1,4 +1,4 @@
-//! `unibody setup`: asks for the settings of a new node, then runs `disk format`, `node init` or `node join`, and `systemctl`.
+//! `unibody setup`: asks for the settings of a new node, shows what `doctor` finds, then runs `disk format`, `node init` or `node join`, and `systemctl`.
 //!
 //! Invariants: nothing is changed before the last question is answered. A disk is formatted only after the answer `encrypt` or `erase`, and
 //! never with `--force`. The end of the input is never taken for an answer.
@@ -18,7 +18,8 @@ use super::format::side_by_side;
 use super::node;
 use super::node::PORT;
 use crate::daemon::node::join_token;
-use crate::flags::node::{SYSTEM_DIR, is_here};
+use crate::doctor::{self, Subject, look};
+use crate::flags::node::{SYSTEM_DIR, is_here, local_address};
 use crate::output::Out;
 
 /// Longest answer, bytes.
@@ -75,21 +76,11 @@ fn confirm(question: &str, default: &str) -> Result<bool> {
     })
 }
 
-/// The output of a program that describes the machine. It only helps to answer, so a failure gives an empty text.
-fn look(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output();
-    let bytes = output.map(|output| output.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&bytes).trim_end().to_owned()
-}
-
 fn ask_address(token: Option<&JoinToken>) -> Result<String> {
     let own = look("hostname", &["--all-ip-addresses"]);
     eprintln!("Choose the fastest network between the nodes. This machine has: {own}");
     let seeds = token.map(|token| token.seeds.as_slice()).unwrap_or_default();
-    let towards = seeds.iter().find_map(|seed| node::local_address(seed).ok());
+    let towards = seeds.iter().find_map(|seed| local_address(seed).ok());
     let is_private = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_private());
     let private = own.split(' ').filter_map(|ip| ip.parse().ok()).find(is_private);
     let with_port = |ip| SocketAddr::new(ip, PORT).to_string();
@@ -219,6 +210,19 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     })?;
     let address = ask_address(token.as_ref())?;
     let disks = if args.witness { Vec::new() } else { ask_disks()? };
+    let subject = Subject {
+        dir,
+        config: None,
+        is_witness: args.witness,
+        disks: disks
+            .iter()
+            .map(|disk| disk.path.parse())
+            .collect::<Result<_, _>>()?,
+        peers: token.iter().flat_map(|token| token.seeds.clone()).collect(),
+    };
+    for finding in doctor::examine(&subject).iter().filter(|finding| finding.problem) {
+        eprintln!("{finding}");
+    }
     let has_unit = is_system && !look("systemctl", &["cat", "unibody.service"]).is_empty();
     let start = has_unit && confirm("Run the node now and at every boot?", "yes")?;
 

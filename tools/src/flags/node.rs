@@ -2,7 +2,7 @@
 //! its nodes.
 
 use std::ffi::OsString;
-use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -93,7 +93,19 @@ impl NodeArgs {
         }
     }
 
-    /// The same for commands that only a cluster has.
+    /// The directory that a node of this machine has, or would get from `setup`.
+    pub(crate) fn dir(&self) -> Result<PathBuf> {
+        match self.named(variable)? {
+            Named::Api(_) if self.api.is_some() => {
+                bail!("this command looks at the machine that runs it: run it on the node, without --api")
+            }
+            Named::Dir(dir) => Ok(dir),
+            Named::Control(socket) if socket.exists() => Ok(socket.with_file_name(".")),
+            _ => Ok(SYSTEM_DIR.into()),
+        }
+    }
+
+    /// The cluster, for commands that only a cluster has.
     pub(crate) fn cluster(&self) -> Result<Client> {
         self.target()?.cluster().cloned()
     }
@@ -118,6 +130,16 @@ impl NodeArgs {
         };
         Ok(())
     }
+}
+
+/// The address of this machine that it uses to reach a node.
+pub(crate) fn local_address(node: &str) -> Result<IpAddr> {
+    let there = node.to_socket_addrs()?.next().context("it has no address")?;
+    let any = if there.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(any)?;
+    // This sends nothing. The system only chooses the local address.
+    socket.connect(there)?;
+    Ok(socket.local_addr()?.ip())
 }
 
 /// Whether an address belongs to this machine.

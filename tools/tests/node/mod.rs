@@ -6,6 +6,7 @@ mod coded;
 mod common;
 mod devices;
 mod disks;
+mod doctor;
 mod edges;
 mod format;
 mod full;
