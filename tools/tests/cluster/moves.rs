@@ -23,16 +23,36 @@ const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
 while usleep 100000; do $REST; n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
 while read line && n=$((n + 1)) && [ "$line" = "this is number $n" ]; do printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
 
-const CMDLINE: &str = "console=ttyS0 quiet loglevel=0 mitigations=off no_timer_check cryptomgr.notests";
+pub(super) const CMDLINE: &str =
+    "console=ttyS0 quiet loglevel=0 mitigations=off no_timer_check cryptomgr.notests";
+
+/// Whether this runs in the emulated machine, which has KVM and vhost-net, and is slow.
+fn is_nested() -> bool {
+    std::env::var_os("UNIBODY_IN_MACHINE").is_some()
+}
+
+/// Checks that a VMM lacks no part of its confinement. Cloud Hypervisor adds its own seccomp filter.
+pub(super) fn check_confined(cluster: &Cluster, node: usize, name: &str) {
+    let state = cluster.runtime(node).running(name).unwrap().unwrap();
+    assert_eq!(state.confinement.gaps, [""; 0]);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", state.process.pid))
+        .unwrap()
+        .flatten();
+    let mut threads = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+    let has_own =
+        |status: String| status.starts_with("Name:\tvcpu0") && !status.contains("Seccomp_filters:\t1\n");
+    assert!(state.vmm == VmmKind::Qemu || threads.any(has_own));
+}
 
 fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {
     let script = format!("ip link set eth0 up; ip address add 192.0.2.{node}/24 dev eth0\n{script}");
     let hex: String = script.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (path, serial) = (cluster.str("vm.toml"), cluster.str(&format!("{name}.serial")));
+    let vhost = is_nested();
     let text = format!(
         "name = '{name}'\nmemory = '128M'\nha = false\nserial_log = '{serial}'\n\
          {boot}\ncmdline = '{CMDLINE} script={hex}'\n[cloud_init]\ninstance = 'i'\n\
-         [[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = 'default'\n"
+         [[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = 'default'\nvhost = {vhost}\n"
     );
     std::fs::write(&path, text).unwrap();
     cluster.create_volume(name);
@@ -60,7 +80,7 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     // The guests choose their addresses.
     cluster.run(1, &["network", "edit", "default", "--strict", "off"]);
     // Cloud Hypervisor does not slow a guest down, and the emulated machine copies a few MB a second.
-    let pace = if vmm == VmmKind::Qemu {
+    let pace = if !is_nested() {
         "MIB=64 REST=:"
     } else {
         "MIB=1 REST='sleep 1'"
@@ -73,6 +93,7 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     for (number, from) in (1..=moves).zip((1..=3).cycle()) {
         cluster.move_and_compare("mover", from, from % 3 + 1);
         assert_eq!(boots(), [1, 1]);
+        check_confined(&cluster, from % 3 + 1, "mover");
         println!("move {number} is verified");
     }
     // The target's VMM gets the ports that the guest has booted with, and the disk that was added since.

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use unibody_harness::guest::debian::Kind;
 use unibody_harness::net::{Net, address};
 use unibody_harness::{Owned, each};
 use unibody_vmm_adapter::{RuntimeRoot, find};
@@ -176,7 +177,7 @@ fn count(list: &Value, field: &str, value: &str) -> usize {
 
 #[test]
 fn a_vm_from_a_cloud_image_survives_the_loss_of_its_node() {
-    let (Some(debian), Some(net)) = (debian(), Net::new(3)) else {
+    let (Some(debian), Some(net)) = (debian(Kind::Cloud), Net::new(3)) else {
         return;
     };
     let mut machines = Machines {

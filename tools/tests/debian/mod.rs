@@ -7,19 +7,19 @@ mod wireguard;
 use std::path::Path;
 use std::time::Duration;
 
-use unibody_harness::guest::debian::Debian;
+use unibody_harness::guest::debian::{Debian, Kind};
 use unibody_harness::skip;
 
 /// Time for each step. The slowest is a boot, which takes a minute on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The image. If this machine cannot build it, prints that the test is skipped and returns `None`.
-fn debian() -> Option<Debian> {
+fn debian(kind: Kind) -> Option<Debian> {
     if let Err(error) = Debian::check_machine() {
         skip(format!("{error:#}"));
         return None;
     }
-    Some(Debian::get(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap())
+    Some(Debian::get(Path::new(env!("CARGO_TARGET_TMPDIR")), kind).unwrap())
 }
 
 /// The command of the guide that begins with these words, without its comment.

@@ -1,11 +1,12 @@
-//! The life of the package on a Debian machine with systemd. Its VMs are the tiny guest, under emulation within emulation.
+//! The life of the package on a Debian 13 machine with systemd, an NVMe disk with sectors of 4 KiB, and a SATA disk. Its VMs are the tiny guest, under emulation within emulation.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use unibody_harness::guest::debian::Kind;
 use unibody_harness::guest::{LinuxGuest, pvh};
-use unibody_harness::stdout;
+use unibody_harness::{each, stdout};
 use xtask::deb::Package;
 
 use crate::debian::{TIMEOUT, debian, documented, retry};
@@ -35,7 +36,7 @@ struct Machine(LinuxGuest);
 impl Machine {
     #[track_caller]
     fn run(&mut self, line: &str) -> String {
-        let line = format!("cd /srv; DISK=/dev/vdc; set -e; {line}");
+        let line = format!("cd /srv; DISK=/dev/nvme0n1; export NEEDRESTART_SUSPEND=1; set -e; {line}");
         match self.0.must(&line, TIMEOUT) {
             Ok(output) => output.trim().to_owned(),
             Err(error) => panic!("{error:#}\n{}", self.0.must("journalctl -n 60", TIMEOUT).unwrap()),
@@ -69,7 +70,7 @@ fn archive(dir: &Path) -> PathBuf {
     for (name, mode, network) in [("saves", "save", "lan"), ("deaf", "hold", "default")] {
         let text = format!(
             "name = '{name}'\nmemory = '64M'\naccelerator = 'tcg'\nserial_log = '/srv/{name}.log'\n\
-             [boot]\nkernel = '/srv/pvh'\ncmdline = '{mode} x'\n[[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = '{network}'\n"
+             [boot]\nkernel = '/srv/pvh'\ncmdline = '{mode} x'\n[[volumes]]\nname = '{name}'\n[[networks]]\nnetwork = '{network}'\nvhost = true\n"
         );
         fs::write(files.join(format!("{name}.toml")), text).unwrap();
     }
@@ -104,13 +105,24 @@ fn install(machine: &mut Machine) {
     ] {
         machine.run(&documented(command));
     }
-    machine.run("unibody node token");
+    machine.run("unibody node token; unibody disk format /dev/sda; unibody disk add /dev/sda");
+    let found = machine.run("unibody doctor || true");
+    for line in [
+        "WARNING  kvm",
+        "ok       huge-pages",
+        "ok       service",
+        "ok       records",
+    ] {
+        assert!(found.contains(line), "{found}");
+    }
+    let first = "cd /sys/fs/cgroup/unibody.service; cat cpu.weight memory.min memory.swap.max | xargs";
+    assert_eq!(machine.run(first), format!("1000 {} 0", 256 << 20));
 }
 
 fn start_vms(machine: &mut Machine) {
     retry(|| {
         machine.0.must(
-            "unibody disk list | grep online && unibody network list | grep default",
+            "unibody disk list | grep -c online | grep 2 && unibody network list | grep default",
             TIMEOUT,
         )
     });
@@ -126,6 +138,14 @@ fn start_vms(machine: &mut Machine) {
         let bounds = machine.run(&format!("for bound in memory pids; do {bounds}; done | xargs"));
         assert_eq!(bounds, format!("{} 520", (72u64 << 20) + (2 << 30)));
     }
+    let disks: serde_json::Value = serde_json::from_str(&machine.run("unibody status --json")).unwrap();
+    assert!(
+        each(&disks["disks"]).all(|disk| disk["replicas"].as_u64() > Some(0)),
+        "{disks}"
+    );
+    machine.run(&format!(
+        "for pid in $({VMMS}); do ls -l /proc/$pid/fd | grep vhost-net; done"
+    ));
     let scores = format!("for pid in $({NODE}; {VMMS}); do cat /proc/$pid/oom_score_adj; done | xargs");
     assert_eq!(machine.run(&scores), "-900 0 0");
 }
@@ -157,6 +177,49 @@ fn check_vlan(machine: &mut Machine) {
         devices.contains("unmanaged") && !devices.contains("configur"),
         "{devices}"
     );
+}
+
+fn check_limit(machine: &mut Machine) {
+    for (cpu, quota) in [("0.5", "50000"), ("0", "max")] {
+        machine.run(&format!("unibody vm limit deaf --cpu {cpu}"));
+        let line =
+            format!("grep -x '{quota} 100000' /sys/fs/cgroup/machine.slice/unibody-vm-deaf-*.scope/cpu.max");
+        retry(|| machine.0.must(&line, TIMEOUT));
+    }
+}
+
+/// First a program takes all memory. Then the kernel has to choose among the node and the VMMs, of which the node is the largest.
+fn run_out_of_memory(machine: &mut Machine) {
+    let node = machine.run(NODE);
+    machine.run("! tail /dev/zero; echo f >/proc/sysrq-trigger");
+    let killed =
+        "dmesg | grep -o 'Killed process [0-9]* (....' | cut -d '(' -f 2 | xargs | grep -x 'tail qemu'";
+    retry(|| machine.0.must(killed, TIMEOUT));
+    retry(|| {
+        machine.0.must(
+            "grep -c . /sys/fs/cgroup/machine.slice/*.scope/cgroup.procs | grep -c :1 | grep 2",
+            TIMEOUT,
+        )
+    });
+    retry(|| {
+        machine
+            .0
+            .must("grep -c 'GUEST OK' saves.log deaf.log | grep :2", TIMEOUT)
+    });
+    assert_eq!(machine.run(NODE), node);
+}
+
+/// As the nightly update of Ubuntu does it.
+fn update_a_library(machine: &mut Machine) {
+    let node = machine.run(NODE);
+    let said = machine.run(
+        "unset NEEDRESTART_SUSPEND; NEEDRESTART_MODE=a apt-get install -y --reinstall /opt/libgcc-s1*.deb",
+    );
+    let (_, deferred) = said
+        .split_once("being deferred")
+        .unwrap_or_else(|| panic!("{said}"));
+    assert!(deferred.contains("unibody.service"), "{said}");
+    assert_eq!(machine.run(NODE), node);
 }
 
 fn upgrade_and_restart(machine: &mut Machine) {
@@ -209,17 +272,43 @@ fn purge_and_install_again(machine: &mut Machine) {
 
 #[test]
 fn the_package_is_installed_upgraded_rebooted_and_purged() {
-    let Some(debian) = debian() else {
+    let Some(debian) = debian(Kind::Server) else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let (files, disk) = (archive(dir.path()), dir.path().join("disk"));
-    File::create(&disk).unwrap().set_len(512 << 20).unwrap();
-    let boot = || Machine(debian.boot(dir.path(), &[&files, &disk]).unwrap());
+    let files = archive(dir.path());
+    let disks = [
+        (
+            "nvme",
+            "nvme,serial=1,logical_block_size=4096,physical_block_size=4096",
+        ),
+        ("sata", "ide-hd,bus=ide.0"),
+    ];
+    let disks = disks.map(|(id, device)| {
+        let path = dir.path().join(id);
+        File::create(&path).unwrap().set_len(512 << 20).unwrap();
+        let drive = format!("if=none,id={id},cache=unsafe,format=raw,file={}", path.display());
+        [
+            "-drive".into(),
+            drive,
+            "-device".into(),
+            format!("{device},drive={id}"),
+        ]
+    });
+    let boot = || {
+        Machine(
+            debian
+                .boot(dir.path(), &[&files], |qemu| _ = qemu.args(disks.as_flattened()))
+                .unwrap(),
+        )
+    };
     let mut machine = boot();
     install(&mut machine);
     start_vms(&mut machine);
     check_vlan(&mut machine);
+    check_limit(&mut machine);
+    run_out_of_memory(&mut machine);
+    update_a_library(&mut machine);
     upgrade_and_restart(&mut machine);
     reboot(machine);
     let mut machine = boot();

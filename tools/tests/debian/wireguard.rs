@@ -2,13 +2,14 @@
 
 use std::process::Command;
 
+use unibody_harness::guest::debian::Kind;
 use unibody_harness::{Place, program_path, stdout, words};
 
 use crate::debian::{TIMEOUT, debian};
 
 #[test]
 fn the_kernel_encrypts_the_tunnels() {
-    let Some(debian) = debian() else {
+    let Some(debian) = debian(Kind::Server) else {
         return;
     };
     let place = Place::new();
@@ -25,7 +26,7 @@ fn the_kernel_encrypts_the_tunnels() {
     );
     // Two emulated nodes are too slow for their own timeouts.
     let mut guest = debian
-        .boot_with(
+        .boot(
             &place.path(""),
             &[&place.path("files.tar")],
             crate::nested::machine::slow_clock,

@@ -11,7 +11,7 @@ ip link set lo up
 setsid sh -i <>/dev/ttyS2 >&0 2>&0 &
 {
     stty -opost <&1
-    modprobe -a kvm_amd tun virtio_rng && chmod 666 /dev/kvm /dev/net/tun &&
+    modprobe -a kvm_amd tun vhost_net virtio_pci virtio_rng && chmod 666 /dev/kvm /dev/net/tun &&
         nested --ignored --nocapture --quiet "nested::$TEST"
     echo "machine: exit code $?"
 } >/dev/ttyS1 2>&1

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use unibody_harness::guest::debian::Debian;
+use unibody_harness::guest::debian::{Debian, Kind};
 use unibody_harness::guest::small_boot_files;
 use unibody_harness::{Owned, tool};
 
@@ -16,10 +16,11 @@ use crate::nested::steps::FIRMWARE;
 
 /// The kernel's command line of the machine. Its second disk has the files of the test.
 const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
-                       cryptomgr.notests init_on_alloc=0 init=/bin/sh -- -c \"mount /dev/vdb /srv; exec sh /srv/init.sh\"";
+                       cryptomgr.notests init_on_alloc=0 FIRST=/bin/sh -- -c \"mount /dev/vdb /srv; exec sh /srv/init.sh\"";
 /// The machine's clock is so many times slower than the real one. At full speed timer interrupts take most of its time, and those
 /// of the guest's firmware make QEMU 7.2 to 11.1 abort. QEMU's own `-icount` does not do: with it the guest locks up now and then.
 const SLOWDOWN: u32 = 5;
+const CACHE: &str = env!("CARGO_TARGET_TMPDIR");
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// What `init.sh` prints last, before a number.
 const END: &str = "machine: exit code ";
@@ -33,11 +34,11 @@ fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> 
         .with_context(|| format!("{}: set {variable} to {what}", path.display()))
 }
 
-/// Adds the files of a test to `files` in the first directory, and makes the third disk there. It also gets Debian's image.
-type Prepare = fn(&Path, &Path) -> Result<()>;
+/// Adds the files of a test to `files` in this directory, and makes the third disk there.
+type Prepare = fn(&Path) -> Result<()>;
 
 /// A node that has Debian's image, and the firmware.
-pub(crate) fn prepare_debian(dir: &Path, image: &Path) -> Result<()> {
+pub(crate) fn prepare_debian(dir: &Path) -> Result<()> {
     let firmware = named(
         "UNIBODY_FIRMWARE",
         Some(Path::new(FIRMWARE[1])),
@@ -47,24 +48,21 @@ pub(crate) fn prepare_debian(dir: &Path, image: &Path) -> Result<()> {
     let mut command = Command::new("unshare");
     command.args(["--mount", "--net", "--pid", "--fork", "--mount-proc"]);
     command.args(["sh", "-c", include_str!("prepare.sh"), "prepare.sh", "files"]);
-    output(command.arg(image).current_dir(dir)).map(drop)
+    output(
+        command
+            .arg(Debian::get(Path::new(CACHE), Kind::Cloud)?.image())
+            .current_dir(dir),
+    )
+    .map(drop)
 }
 
-/// A small Linux. With the machine's glibc, Cloud Hypervisor moves guests only without its seccomp filter. That takes a script, so only its
-/// static build is confined.
-pub(crate) fn prepare_moves(dir: &Path, _: &Path) -> Result<()> {
-    let (files, vmm) = (dir.join("files"), dir.join("files/bin/cloud-hypervisor"));
+/// A small Linux.
+pub(crate) fn prepare_moves(dir: &Path) -> Result<()> {
+    let files = dir.join("files");
     fs::copy(
         small_boot_files(&crate::guest::cache(), &files)?.0,
         files.join("kernel"),
     )?;
-    if output(Command::new("ldd").arg(&vmm)).is_ok_and(|libraries| libraries.contains("libc.so")) {
-        fs::copy(&vmm, files.join("cloud-hypervisor"))?;
-        fs::write(
-            vmm,
-            "#!/bin/sh\nexec /srv/cloud-hypervisor \"$@\" --seccomp false\n",
-        )?;
-    }
     Ok(fs::write(dir.join("disk"), [0; 4096])?)
 }
 
@@ -81,7 +79,7 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) 
         output(command("strip").arg("-o").arg(copy).arg(program))?;
     }
     fs::write(files.join("init.sh"), include_str!("init.sh"))?;
-    more(dir, image)?;
+    more(dir)?;
     output(command("mke2fs").args(["-q", "-t", "ext4", "-d", "files", "files.raw", "6G"]))?;
     output(
         command("qemu-img")
@@ -167,8 +165,11 @@ pub(crate) fn run(test: &str, more: Prepare) -> Result<()> {
         "install the Debian package libfaketime"
     );
     Debian::check_machine()?;
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let (image, dir) = (Debian::get(cache)?.image(), cache.join("nested").join(test));
+    let cache = Path::new(CACHE);
+    let (image, dir) = (
+        Debian::get(cache, Kind::Server)?.image(),
+        cache.join("nested").join(test),
+    );
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }

@@ -1,7 +1,7 @@
 //! A real Debian under Cloud Hypervisor, without KVM on this computer: `cargo xtask test --nested`.
 //!
-//! QEMU emulates a processor with AMD's virtualisation. The *machine* is a Debian in that QEMU, and has KVM. It runs a node, whose
-//! *guest* is the same Debian. This program runs twice: outside it boots the machine, and in the machine it tests the guest.
+//! QEMU emulates a processor with AMD's virtualisation. The *machine* is a Debian 13 in that QEMU, and has KVM. It runs a node, whose
+//! *guest* is a Debian 12. This program runs twice: outside it boots the machine, and in the machine it tests the guest.
 
 pub(crate) mod machine;
 mod node;
@@ -18,7 +18,7 @@ fn debian_runs_under_cloud_hypervisor() -> anyhow::Result<()> {
     }
 }
 
-/// Runs a test of moves in the machine, which then has several nodes.
+/// Runs a test of a cluster in the machine, which then has several nodes.
 fn with_moves(name: &str, test: fn(VmmKind)) -> anyhow::Result<()> {
     if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
         return machine::run(name, machine::prepare_moves);
@@ -42,4 +42,20 @@ fn linux_moves_under_cloud_hypervisor() -> anyhow::Result<()> {
 #[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
 fn a_drill_certifies_moves_under_cloud_hypervisor() -> anyhow::Result<()> {
     with_moves("a_drill", crate::cluster::drills::drill_moves)
+}
+
+#[test]
+#[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
+fn linux_gives_memory_back_and_fails_over_under_cloud_hypervisor() -> anyhow::Result<()> {
+    with_moves("linux_gives", |vmm| {
+        crate::cluster::linux_life::live(vmm, "/srv/kernel".as_ref(), "/srv/initramfs".as_ref())
+    })
+}
+
+#[test]
+#[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
+fn vhost_net_follows_a_guest_of_qemu() -> anyhow::Result<()> {
+    with_moves("vhost_net", |_| {
+        crate::cluster::moves::move_around(VmmKind::Qemu, "/srv/kernel".as_ref(), "/srv/initramfs".as_ref())
+    })
 }

@@ -66,7 +66,9 @@ fn booted(console: &mut Console, vmm: &str) -> Result<()> {
     );
     let process = &json("vm status web")?["process"];
     ensure!(
-        process["vmm"] == vmm && process["status"]["accel"] == "kvm",
+        process["vmm"] == vmm
+            && process["status"]["accel"] == "kvm"
+            && process["status"]["confinement"]["gaps"] == serde_json::json!([]),
         "{process}"
     );
     println!("Debian has booted under {vmm} by {firmware}, and ssh works");

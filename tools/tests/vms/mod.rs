@@ -6,6 +6,7 @@ mod commands;
 mod common;
 mod confinement;
 mod create;
+mod crowding;
 mod files;
 mod hosting;
 mod machine;

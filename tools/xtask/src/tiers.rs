@@ -63,6 +63,7 @@ const FULL_ONLY: &[&str] = &[
     "unibody-benches::bench/",
     "unibody-tools::program cluster::coded::a_guest_moves",
     "unibody-tools::program cluster::guest::a_coded",
+    "unibody-tools::program cluster::linux_life::",
     "unibody-tools::program cluster::moves::",
     "unibody-tools::program cluster::upgrade::",
     "unibody-tools::program debian::",
@@ -86,10 +87,12 @@ const COMPUTING: &[&str] = &[
 
 /// These keep a core busy with an emulated guest or a browser, which would starve the nodes of other tests.
 const GUESTS: &[&str] = &[
+    "unibody-benches::bench/density",
     "unibody-benches::bench/volumes moves",
     "unibody-tools::program cluster::drills::a_guest_whose_memory",
     "unibody-tools::program cluster::drills::moves_under_qemu",
     "unibody-tools::program cluster::guest::",
+    "unibody-tools::program cluster::linux_life::",
     "unibody-tools::program cluster::moves::",
     "unibody-tools::program debian::",
     "unibody-tools::program guest::",

@@ -1,4 +1,4 @@
-//! A real Debian 12 cloud image, with GRUB, systemd, cloud-init and sshd. `debian.sh` builds it.
+//! Real Debian images with systemd. `debian.sh` builds them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,8 +11,17 @@ use crate::{run, tool};
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/guest/debian.sh");
 /// The kernel's command line of a guest that executes commands.
 const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
-                       cryptomgr.notests cloud-init=disabled systemd.mask=ssh.service systemd.wants=commands.service \
+                       cryptomgr.notests systemd.wants=commands.service \
                        systemd.mask=systemd-networkd-wait-online.service norandmaps init_on_alloc=0";
+
+/// What an image is for.
+#[derive(Clone, Copy)]
+pub enum Kind {
+    /// A guest: Debian 12 with GRUB, cloud-init and sshd.
+    Cloud,
+    /// A node: Debian 13 with the drivers of real machines, and all that our package needs.
+    Server,
+}
 
 /// The image, in its cache directory.
 pub struct Debian(PathBuf);
@@ -36,9 +45,16 @@ impl Debian {
     ///
     /// # Errors
     /// The build fails. The message has its output.
-    pub fn get(cache: &Path) -> Result<Self> {
-        run(Command::new("unshare").args(["--mount", "sh", SCRIPT]).arg(cache))?;
-        Ok(Debian(cache.join("debian")))
+    pub fn get(cache: &Path, kind: Kind) -> Result<Self> {
+        let kind = match kind {
+            Kind::Cloud => "cloud",
+            Kind::Server => "server",
+        };
+        run(Command::new("unshare")
+            .args(["--mount", "sh", SCRIPT])
+            .arg(cache)
+            .arg(kind))?;
+        Ok(Debian(cache.join(format!("debian-{kind}"))))
     }
 
     /// The path of the qcow2 file.
@@ -47,19 +63,16 @@ impl Debian {
     }
 
     /// Boots the image as a machine without a network that executes commands. `disks` are raw files, from `/dev/vdb` on. The
-    /// guest's changes are kept in `workdir` for the next boot. QEMU ends when the guest reboots.
+    /// guest's changes are kept in `workdir` for the next boot. QEMU ends when the guest reboots. `change` can add to its command.
     ///
     /// # Errors
     /// The guest does not boot. The message has the end of its console.
-    pub fn boot(&self, workdir: &Path, disks: &[&Path]) -> Result<LinuxGuest> {
-        self.boot_with(workdir, disks, |_| ())
-    }
-
-    /// The same with a change to QEMU's command.
-    ///
-    /// # Errors
-    /// See [`Debian::boot`].
-    pub fn boot_with(&self, workdir: &Path, disks: &[&Path], change: fn(&mut Command)) -> Result<LinuxGuest> {
+    pub fn boot(
+        &self,
+        workdir: &Path,
+        disks: &[&Path],
+        change: impl FnOnce(&mut Command),
+    ) -> Result<LinuxGuest> {
         let system = workdir.join("system.qcow2");
         if !system.exists() {
             let create = ["create", "-f", "qcow2", "-F", "qcow2", "-b"];

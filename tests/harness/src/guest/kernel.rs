@@ -14,12 +14,13 @@ use crate::{run, tool};
 
 /// The package that always depends on the current kernel's package.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
-/// The modules that the guest needs: for disks and their bus, ext4 and its checksums, and the power button with its input
+/// The modules that the guest needs: for disks, networks, the balloon and their bus, ext4 and its checksums, and the power button with its input
 /// device.
 const MODULES: &[&str] = &[
     "virtio_pci",
     "virtio_blk",
     "virtio_net",
+    "virtio_balloon",
     "crc32c_generic",
     "ext4",
     "button",
