@@ -1,0 +1,102 @@
+//! What a node costs while nothing happens.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use unibody_harness::figures::{cpu_seconds, threads};
+
+use crate::site::{Bench, Site, name, row, spread, until};
+
+/// The percent of a core that these nodes take on average, in each run.
+fn percent(bench: &Bench, site: &Site, nodes: &[usize]) -> Vec<f64> {
+    let window = Duration::from_secs(bench.size(20, 1));
+    let used = || {
+        nodes
+            .iter()
+            .map(|node| cpu_seconds(site.cluster.process(*node).pid()))
+            .sum::<f64>()
+    };
+    std::thread::sleep(window / 2);
+    let run = |_| {
+        let (before, begun) = (used(), Instant::now());
+        std::thread::sleep(window);
+        (used() - before) / begun.elapsed().as_secs_f64() / nodes.len() as f64 * 100.0
+    };
+    (0..bench.runs).map(run).collect()
+}
+
+/// How often the threads of a process have been woken.
+fn wakeups(pid: u32) -> u64 {
+    let all = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    let count = |status: String| {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?
+            .trim()
+            .parse::<u64>()
+            .ok()
+    };
+    all.filter_map(|thread| count(fs::read_to_string(thread.path().join("status")).ok()?))
+        .sum()
+}
+
+pub(crate) fn nodes(bench: &Bench) {
+    let (site, count) = (Site::start(3), bench.size(100, 2));
+    spread(
+        "an idle node among 3, % of a core",
+        percent(bench, &site, &[1, 2, 3]),
+    );
+    let (pid, without) = (
+        site.cluster.process(2).pid(),
+        threads(site.cluster.process(2).pid()),
+    );
+    site.create_vms(count, "live");
+    site.start_vms(count, Some(2));
+    spread(
+        &format!("an idle node with {count} VMs, % of a core"),
+        percent(bench, &site, &[2]),
+    );
+    row(
+        "its threads, without and with them",
+        format!("{without}, {}", threads(pid)),
+    );
+    let woken = || {
+        (0..count)
+            .map(|number| wakeups(site.cluster.vmm(2, &name(number)).unwrap().pid) as f64)
+            .sum::<f64>()
+    };
+    let (before, seconds) = (woken(), bench.size(10, 1));
+    std::thread::sleep(Duration::from_secs(seconds));
+    row(
+        "wakeups of an idle VMM in a minute",
+        format!(
+            "{:.1}",
+            (woken() - before) * 60.0 / (seconds as f64 * count as f64)
+        ),
+    );
+    drop(site);
+
+    let nodes = Vec::from_iter(1..=bench.size(24, 4));
+    let site = Site::start(nodes.len());
+    spread(
+        &format!("an idle node among {}, % of a core", nodes.len()),
+        percent(bench, &site, &nodes),
+    );
+}
+
+pub(crate) fn leader(bench: &Bench) {
+    let (mut site, count) = (Site::start(3), bench.size(10_000, 20));
+    site.create_volumes(count);
+    let leader = site.cluster.leader(1).unwrap();
+    let victim = if leader == 3 { 2 } else { 3 };
+    site.cluster.kill(victim);
+    until("the other nodes serve all volumes", || {
+        std::thread::sleep(Duration::from_secs(bench.size(3, 0)));
+        let status = site.api.status().unwrap();
+        status.volumes.iter().all(|one| one.volume.socket.is_some())
+    });
+    spread(
+        &format!("the leader with {count} volumes and a dead node, % of a core"),
+        percent(bench, &site, &[leader]),
+    );
+}
