@@ -8,6 +8,7 @@
 //! The verdicts decide only who takes part. Safety never rests on them: that is the job of terms, leases and
 //! generations. Not here: sockets and clocks (`probe`); the caller passes the times.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(1800);
 /// How long the report of a node counts, at the shortest interval between probes.
 const FRESH: Duration = Duration::from_secs(4);
 
-/// How long a node's word that it is starved explains its silence, and how long the operator is told of a probe that was excused so.
+/// How long starvation explains that no probe of a link is answered, and how long the operator is told of a probe that was excused so.
 const STARVED_FOR: Duration = Duration::from_secs(30);
 
 /// A node leaves the lead to a better connected voter after this time: until then that voter may not have noticed a node
@@ -117,6 +118,8 @@ struct Link {
     failures: Option<(u32, Instant)>,
     /// The node's last report, and when it came.
     report: Option<(Report, Instant)>,
+    /// Since when no probe has been answered.
+    unanswered: Option<Instant>,
 }
 
 impl Link {
@@ -248,8 +251,9 @@ impl Links {
         link.report = Some((report, now));
     }
 
-    /// Takes the outcome of a probe. One that is late or missing says nothing about the link while either node is starved.
-    pub(super) fn probed(&mut self, to: NodeId, outcome: Outcome, now: Instant) {
+    /// Takes the outcome of a probe. One that is late or missing says nothing about the link while either node is starved, as long as
+    /// some are answered.
+    pub(super) fn probed(&mut self, to: NodeId, mut outcome: Outcome, now: Instant) {
         let last_times = (self.links.values()).filter_map(|link| link.outcomes.back()?.1.time());
         let quickest = last_times.min();
         let Some(link) = self.links.get_mut(&to) else {
@@ -258,9 +262,14 @@ impl Links {
         let is_other_starved = (link.report.as_ref())
             .is_some_and(|(report, at)| report.is_starved && now.duration_since(*at) < STARVED_FOR);
         let is_late = outcome != Outcome::Refused && outcome.time().is_none_or(|time| time > SLOW.1);
-        if is_late && (self.is_starved || is_other_starved) {
+        link.unanswered = outcome.time().is_none().then(|| link.unanswered.unwrap_or(now));
+        let is_dead = (link.unanswered).is_some_and(|since| now.duration_since(since) >= STARVED_FOR);
+        if is_late && !is_dead && (self.is_starved || is_other_starved) {
             self.excused = self.is_starved.then_some(now).or(self.excused);
-            return;
+            if link.unanswered.is_some() {
+                return;
+            }
+            outcome = Outcome::Answered(SLOW.1);
         }
         if link.outcomes.len() == WINDOW {
             link.outcomes.pop_front();
@@ -290,12 +299,26 @@ impl Links {
         FRESH * self.scale()
     }
 
-    /// The verdicts of the other nodes whose reports are recent.
-    fn reports(&self, now: Instant) -> impl Iterator<Item = (NodeId, &BTreeMap<NodeId, Verdict>)> {
-        self.links.iter().filter_map(move |(node, link)| {
-            let (report, at) = link.report.as_ref()?;
-            (now.duration_since(*at) < self.fresh()).then_some((*node, &report.verdicts))
-        })
+    /// The verdicts of the other nodes whose reports are recent. A starved node is slow to notice that another has died, so it is taken to
+    /// share this node's verdicts on those that are not heard.
+    fn reports(&self, now: Instant) -> impl Iterator<Item = (NodeId, Cow<'_, BTreeMap<NodeId, Verdict>>)> {
+        let recent = move |link: &Link| {
+            (link.report.as_ref()).is_some_and(|(_, at)| now.duration_since(*at) < self.fresh())
+        };
+        self.links
+            .iter()
+            .filter(move |(_, link)| recent(link))
+            .filter_map(move |(node, link)| {
+                let (report, _) = link.report.as_ref()?;
+                let mut verdicts = Cow::Borrowed(&report.verdicts);
+                if report.is_starved {
+                    let unheard = self.links.iter().filter(|(_, link)| !recent(link));
+                    verdicts
+                        .to_mut()
+                        .extend(unheard.filter_map(|(node, link)| Some((*node, link.verdict?.0))));
+                }
+                Some((*node, verdicts))
+            })
     }
 
     /// Whether this node should neither lead nor ask for votes now. Call it regularly.
@@ -330,7 +353,7 @@ impl Links {
             let is_alive = now.duration_since(since) > self.fresh()
                 && (self.reports(now)).any(|(from, all)| from == node || !all.contains_key(&node));
             let theirs = self.reports(now).find(|(from, _)| *from == node);
-            let theirs = theirs.and_then(|(_, all)| all.get(&self.me));
+            let theirs = theirs.and_then(|(_, all)| all.get(&self.me).copied());
             let is_theirs = node < self.me && theirs.is_some_and(|theirs| theirs.trouble == verdict.trouble);
             if !is_theirs && (is_alive || verdict.is_proving || !verdict.trouble.is_outage()) {
                 findings.insert(node, verdict);
@@ -348,12 +371,12 @@ impl Links {
             able: BTreeSet::new(),
             bad: BTreeSet::new(),
         };
-        for (node, verdicts) in self.reports(now).chain([(self.me, &own)]) {
+        for (node, verdicts) in self.reports(now).chain([(self.me, Cow::Owned(own))]) {
             let report = self.links.get(&node).and_then(|link| link.report.as_ref());
             if report.is_none_or(|(report, _)| report.is_able) {
                 map.able.insert(node);
             }
-            for (&other, verdict) in verdicts {
+            for (&other, verdict) in &*verdicts {
                 if !verdict.is_proving || proving == Proving::Bad {
                     map.bad.extend([(node, other), (other, node)]);
                 }

@@ -336,3 +336,25 @@ fn a_starved_node_is_named_and_its_links_are_not_blamed() {
     net.run(60, &late);
     assert!(net.is_sick(1) && overloaded(&net) == [false; 3]);
 }
+
+#[test]
+fn a_starved_node_does_not_make_a_dead_one_look_alive() {
+    let mut net = Net::new(3, 1);
+    net.nodes.get_mut(&NodeId(2)).unwrap().is_starved = true;
+    for _ in 0..60 {
+        net.run(1, &around(3, Outcome::Silent));
+        let leader = net.nodes.get_mut(&NodeId(1)).unwrap();
+        assert!(!leader.steps_back(&net.voters, net.now));
+        assert!(net.findings().iter().all(|(from, ..)| *from != 1));
+    }
+}
+
+#[test]
+fn starvation_does_not_hide_a_link_that_loses_all_large_packets() {
+    let mut net = Net::new(3, 1);
+    net.nodes.get_mut(&NodeId(3)).unwrap().is_starved = true;
+    net.run(45, &around(3, Outcome::LargeLost));
+    assert!(net.is_sick(3));
+    net.run(30, &around(3, Outcome::Answered(Duration::from_secs(1))));
+    assert!(!net.is_sick(3) && net.findings().is_empty());
+}
