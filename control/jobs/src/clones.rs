@@ -155,7 +155,7 @@ fn volume_name(vm: &str, volume: &str, clone: &str) -> String {
     }
 }
 
-/// The definition of a clone or a restored copy. It has its own volumes, MACs and identity, and no published ports.
+/// The definition of a clone or a restored copy. It has its own volumes, MACs and identity, and no published ports or `addresses`.
 pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
     let mut spec = VmSpec {
         name: name.to_owned(),
@@ -171,11 +171,23 @@ pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
     }
     // A tap belongs to one VM.
     let mut spec = spec.changed(|spec| spec.networks.retain(|nic| nic.network.is_some()));
-    spec.networks.iter_mut().for_each(|nic| nic.mac = None);
+    for nic in &mut spec.networks {
+        nic.mac = None;
+        nic.addresses.clear();
+    }
     if let Some(cloud_init) = &mut spec.cloud_init {
         (cloud_init.instance, cloud_init.hostname) = (unique(), None);
     }
     Ok(spec)
+}
+
+/// Whether [`renamed`] leaves something out that the user may miss.
+pub(crate) fn has_unique_parts(spec: &VmSpec) -> bool {
+    !spec.publish.is_empty()
+        || spec
+            .networks
+            .iter()
+            .any(|nic| nic.network.is_none() || !nic.addresses.is_empty())
 }
 
 fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
@@ -198,9 +210,9 @@ fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
             );
         }
     }
-    if !original.publish.is_empty() || original.networks.iter().any(|nic| nic.network.is_none()) {
+    if has_unique_parts(original) {
         caller.warn(format!(
-            "clones do not get the published ports and taps of {}: add them with `unibody vm edit`",
+            "clones do not get the published ports and taps, nor the `addresses`, of {}: add them with `unibody vm edit`",
             original.name
         ));
     }

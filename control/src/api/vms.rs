@@ -119,10 +119,14 @@ pub(super) fn check_rights(
                 .subnet()
                 .is_none()
             && !state.access.operators.networks.contains(name)
-            && !before.is_some_and(|vm| vm.nics.iter().any(|nic| nic.network() == Some(name)))
+            && !before.is_some_and(|vm| {
+                (vm.nics.iter())
+                    .any(|had| had.network() == Some(name) && had.filter.addresses == nic.filter.addresses)
+            })
         {
             return Err(forbidden(format!(
-                "the network {name} is bridged: an admin opens it to operators with `unibody cluster operators --networks {name}`"
+                "the network {name} is bridged, so only an admin may add a VM to it or change `addresses`: an admin opens it \
+                 to operators with `unibody cluster operators --networks {name}`"
             )));
         }
     }

@@ -28,6 +28,9 @@ ip frag-off & 0x1fff > 1 return
 frag frag-off > 1 return
 ";
 
+/// The bit of a MAC that marks broadcasts and multicasts.
+const GROUP: &str = "01:00:00:00:00:00";
+
 /// The rules that were written last, and how `nft` listed them then.
 #[derive(Default)]
 pub(super) struct Filters(Option<(String, Option<String>)>);
@@ -64,28 +67,29 @@ impl Filters {
     }
 }
 
-/// The NIC of the present definition for a tap. The definition may have got another MAC since the VM's start.
-fn nic_of<'a>(vm: &'a Vm, tap: &Tap) -> Option<&'a Nic> {
+/// The NIC of the present definition for one of the VM's taps. If its MAC has changed since the start, its place in the network tells.
+fn nic_of<'a>(vm: &'a Vm, taps: &[Tap], tap: &Tap) -> Option<&'a Nic> {
     let alike = || {
         vm.all_nics()
             .filter(|nic| nic.network() == tap.network.as_deref())
     };
-    alike()
-        .find(|nic| nic.mac == tap.mac())
-        .or_else(|| alike().next())
+    let before = taps.iter().take_while(|other| other.name != tap.name);
+    let place = before.filter(|other| other.network == tap.network).count();
+    let same = alike().find(|nic| nic.mac == tap.mac());
+    same.or_else(|| alike().take(place + 1).last())
 }
 
 fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) -> String {
     let (mut body, mut jumps) = (String::new(), [Vec::new(), Vec::new()]);
-    for (name, tap) in records
+    for (name, taps, tap) in records
         .iter()
-        .flat_map(|(name, record)| record.taps.iter().map(move |tap| (name, tap)))
+        .flat_map(|(name, record)| record.taps.iter().map(move |tap| (name, &record.taps, tap)))
     {
         let Some(network) = tap.network.as_ref().and_then(|name| state.networks.get(name)) else {
             continue;
         };
         let vm = state.vms.get(name);
-        let filter = vm.and_then(|vm| nic_of(vm, tap)).map(|nic| &nic.filter);
+        let filter = vm.and_then(|vm| nic_of(vm, taps, tap)).map(|nic| &nic.filter);
         let addresses = filter.map_or(&[][..], |filter| &filter.addresses);
         let bound = match (tap.guest, tap.mac()) {
             _ if !network.strict && addresses.is_empty() => String::new(),
@@ -98,7 +102,12 @@ fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) 
         };
         let rate = match vm.map_or(0, |vm| vm.limit.network) {
             0 => String::new(),
-            bytes => format!("limit rate over {bytes} bytes/second drop\n"),
+            // Broadcasts have a rate of their own, or one guest could use up that of all others.
+            bytes => ["==", "!="]
+                .map(|is| {
+                    format!("ether daddr & {GROUP} {is} {GROUP} limit rate over {bytes} bytes/second drop\n")
+                })
+                .concat(),
         };
         // What the rules drop must not use up the rate. So the rules return what may pass, and the rate comes after them.
         let allowed = filter.and_then(|filter| filter.allow.as_deref()).map(allow_list);

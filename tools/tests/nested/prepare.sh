@@ -8,7 +8,7 @@ ip link set lo up
 export PATH=/srv/bin:$PATH UNIBODY_NODE=/srv/node
 unset UNIBODY_API UNIBODY_CONTROL
 unibody disk format disk --size 6G
-unibody node init --dir /srv/node --name n1 --memory 2G --disk /srv/disk &
+unibody node init --dir /srv/node --name n1 --cores 0 --memory 2G --disk /srv/disk &
 for _ in $(seq 600); do
     unibody disk list 2>/dev/null | grep -q online && break
     sleep 0.1

@@ -136,9 +136,9 @@ fn plan_vm<'a>(
             "the VM needs the network {network}: make it with `unibody network create`"
         );
     }
-    if spec.publish.len() < original.publish.len() || spec.networks.len() < original.networks.len() {
+    if original.name != name && clones::has_unique_parts(&original) {
         caller.warn(format!(
-            "{name} does not get the published ports and taps of {}: add them with `unibody vm edit`",
+            "{name} does not get the published ports and taps, nor the `addresses`, of {}: add them with `unibody vm edit`",
             original.name
         ));
     }

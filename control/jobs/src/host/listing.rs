@@ -141,7 +141,7 @@ impl Host {
 
     /// Changes the limit of a VMM, unless it has that one. A file tells the next process of the node what it has.
     fn apply_cpu_limit(&self, name: &str, pid: u32, percent: u32) -> Result<(), String> {
-        let file = self.root.path().join(name).join("cpu-limit");
+        let file = self.cpu_limit_file(name);
         let recorded = std::fs::read_to_string(&file).unwrap_or_default();
         let applied = recorded.strip_prefix(&format!("{pid} ")).unwrap_or("0");
         if applied == percent.to_string() {
@@ -171,6 +171,7 @@ impl Host {
         if self.services.is_starting(name) || self.is_moving(name) || self.pid(name) != pid {
             return None;
         }
+        self.will_restart(name);
         let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
         let text = match is_killed {
             true => format!("{lost}; it is restarted"),

@@ -1,24 +1,133 @@
 //! Checks the memory that the machine really has. Placement counts only what VMs have reserved, which an operator may overcommit.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use unibody_client::text::size;
-use unibody_client::usage::MachineUsage;
+use unibody_client::usage::{MachineUsage, guest_memory};
+use unibody_client::vm_host::VmHost;
+use unibody_vmm_adapter::VmSpec;
+
+use super::{Host, lock};
 
 /// What must stay available for the node and the system, bytes.
 const RESERVE: u64 = 256 << 20;
+/// For so long a new guest counts with all its memory, since it has not yet shown what it takes.
+const BOOT: Duration = Duration::from_secs(60);
+/// For so long after it was told to stop, a guest needs only what it held to run again.
+const RESTART: Duration = Duration::from_secs(600);
 const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-/// Refuses to let a guest take so many more bytes if the machine lacks them.
-pub(super) fn check(bytes: u64) -> Result<(), String> {
-    let spare = MachineUsage::read(&[]).map_or(u64::MAX, |machine| {
-        machine.memory_available.saturating_sub(RESERVE)
-    });
-    (bytes <= spare).then_some(()).ok_or_else(|| {
-        format!(
-            "the guest would take {} of memory, and the machine has only {} to spare: stop or move other VMs",
-            size(bytes),
-            size(spare)
-        )
-    })
+/// What the kernel's figure for the available memory does not show. Each VM has a number of bytes, and the time at which that expires.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// What new guests may come to hold.
+    booting: BTreeMap<String, (u64, Instant)>,
+    /// What guests that are being restarted did not hold.
+    unused: BTreeMap<String, (u64, Instant)>,
+}
+
+impl Ledger {
+    /// Refuses to let a guest take so many more bytes. `held` tells what a guest holds now.
+    fn check(
+        &mut self,
+        name: &str,
+        bytes: u64,
+        available: u64,
+        held: impl Fn(&str) -> u64,
+        now: Instant,
+    ) -> Result<(), String> {
+        self.booting.retain(|_, (_, until)| now < *until);
+        let others = || self.booting.iter().filter(|(other, _)| *other != name);
+        let spare = |owed: u64| available.saturating_sub(RESERVE).saturating_sub(owed);
+        // It takes time to find out what hundreds of guests hold.
+        if bytes <= spare(others().map(|(_, (most, _))| most).sum()) {
+            return Ok(());
+        }
+        let spare = spare(
+            others()
+                .map(|(other, (most, _))| most.saturating_sub(held(other)))
+                .sum(),
+        );
+        (bytes <= spare).then_some(()).ok_or_else(|| {
+            format!(
+                "the guest would take {} of memory, and the machine has only {} to spare",
+                size(bytes),
+                size(spare)
+            )
+        })
+    }
+
+    /// What a guest with so much memory needs to start.
+    fn need(&mut self, name: &str, memory: u64, now: Instant) -> u64 {
+        self.unused.retain(|_, (_, until)| now < *until);
+        memory.saturating_sub(self.unused.get(name).map_or(0, |(bytes, _)| *bytes))
+    }
+}
+
+impl Host {
+    fn held(&self, name: &str) -> u64 {
+        self.pid(name).map_or(0, guest_memory)
+    }
+
+    fn check_memory(&self, ledger: &mut Ledger, name: &str, bytes: u64) -> Result<(), String> {
+        let available = MachineUsage::read(&[]).map_or(u64::MAX, |machine| machine.memory_available);
+        ledger.check(name, bytes, available, |other| self.held(other), Instant::now())
+    }
+
+    fn need(&self, ledger: &mut Ledger, spec: &VmSpec) -> Result<u64, String> {
+        let bytes = ledger.need(&spec.name, spec.memory.0, Instant::now());
+        let checked = self.check_memory(ledger, &spec.name, bytes);
+        checked
+            .map(|()| bytes)
+            .map_err(|why| format!("{why}: stop or move other VMs"))
+    }
+
+    /// Checks that a guest could start here.
+    pub(super) fn check_start(&self, spec: &VmSpec) -> Result<(), String> {
+        self.need(&mut lock(&self.memory), spec).map(drop)
+    }
+
+    /// The same for a guest that does start or arrive.
+    pub(super) fn admit(&self, spec: &VmSpec) -> Result<(), String> {
+        let mut ledger = lock(&self.memory);
+        let bytes = self.need(&mut ledger, spec)?;
+        ledger
+            .booting
+            .insert(spec.name.clone(), (bytes, Instant::now() + BOOT));
+        Ok(())
+    }
+
+    /// Checks that a guest can be copied. That reads every page, and so the guest holds them all.
+    pub(super) fn check_copy(&self, spec: &VmSpec) -> Result<(), String> {
+        let bytes = spec.memory.0.saturating_sub(self.held(&spec.name));
+        let checked = self.check_memory(&mut lock(&self.memory), &spec.name, bytes);
+        checked.map_err(|why| {
+            format!("during the copy {why} on its own node: stop a VM there, or first move smaller ones")
+        })
+    }
+
+    /// Call this before a guest is stopped to run here again. A reboot must not leave it off for memory that it has never used.
+    pub(super) fn will_restart(&self, name: &str) {
+        let unused = self
+            .spec(name)
+            .map_or(0, |spec| spec.memory.0.saturating_sub(self.held(name)));
+        lock(&self.memory)
+            .unused
+            .insert(name.to_owned(), (unused, Instant::now() + RESTART));
+    }
+
+    /// Frees what was admitted for a guest.
+    pub(super) fn has_not_booted(&self, name: &str) {
+        lock(&self.memory).booting.remove(name);
+    }
+
+    /// Forgets a guest that has been stopped for good, or has left.
+    pub(super) fn release_memory(&self, name: &str) {
+        let mut ledger = lock(&self.memory);
+        ledger.booting.remove(name);
+        ledger.unused.remove(name);
+    }
 }
 
 /// Why guests get no huge pages on this machine, and what to do.
@@ -27,4 +136,30 @@ pub fn small_pages() -> Option<String> {
     (setting.contains("[never]") || setting.contains("[deny]")).then(|| {
         format!("guests get no huge pages, which slows them down: run `echo advise >{HUGE_PAGES}`, as the package does at each boot")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn booting_guests_count_with_what_they_do_not_hold_yet() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        ledger.booting.insert("a".into(), (8 * GIB, now + BOOT));
+        let mut fits = |name, held, at| ledger.check(name, 4 * GIB, 10 * GIB, |_| held, at).is_ok();
+        assert!(!fits("b", GIB, now) && fits("b", 3 * GIB, now));
+        assert!(fits("a", 0, now), "a guest does not stand in its own way");
+        assert!(fits("b", 0, now + BOOT));
+    }
+
+    #[test]
+    fn a_reboot_needs_what_the_guest_held_and_what_it_gains() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        ledger.unused.insert("a".into(), (14 * GIB, now + RESTART));
+        let needs = [(16, now), (20, now), (16, now + RESTART)]
+            .map(|(memory, at)| ledger.need("a", memory * GIB, at) / GIB);
+        assert_eq!(needs, [2, 6, 16]);
+    }
 }

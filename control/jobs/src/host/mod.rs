@@ -10,7 +10,6 @@ mod memory;
 mod moves;
 mod saver;
 mod services;
-mod turns;
 mod variables;
 pub mod worker;
 
@@ -28,7 +27,6 @@ pub use definition::{definition, spec_of};
 use listing::{Listed, Quiet};
 pub use memory::small_pages;
 use services::{Run, Services, note_file};
-use turns::Turns;
 use unibody_client::text::chain;
 use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic, not_served};
 use unibody_vmm_adapter::migration::Frozen;
@@ -71,7 +69,7 @@ pub struct Host {
     is_stopping: AtomicBool,
     /// The guests that have lost their VMM in a move.
     frozen: Mutex<BTreeMap<String, Frozen>>,
-    turns: Turns,
+    memory: Mutex<memory::Ledger>,
     scopes: Scopes,
 }
 
@@ -93,7 +91,7 @@ impl Host {
             starts: RwLock::default(),
             is_stopping: AtomicBool::new(false),
             frozen: Mutex::default(),
-            turns: Turns::for_this_machine(),
+            memory: Mutex::default(),
             scopes: Scopes {
                 enter: |_, _| {},
                 limit_cpu: |_, _, _| Err("the node has no control groups".into()),
@@ -151,6 +149,17 @@ impl Host {
     /// The file with the notices of a VM's last start, one in each line.
     fn notices_file(&self, name: &str) -> PathBuf {
         self.root.path().join(name).join("notices")
+    }
+
+    /// Puts a new VMM into its control group, which has no limit on CPU yet.
+    fn enter_scope(&self, spec: &VmSpec, pid: u32) {
+        // After a reboot of the machine, a VMM may have the process id of the last one.
+        std::fs::remove_file(self.cpu_limit_file(&spec.name)).ok();
+        (self.scopes.enter)(spec, pid);
+    }
+
+    fn cpu_limit_file(&self, name: &str) -> PathBuf {
+        self.root.path().join(name).join("cpu-limit")
     }
 
     /// Has the next listing ask the VM's VMM.
@@ -302,7 +311,6 @@ impl VmHost for Host {
         instance: &dyn Fn(&str) -> u128,
     ) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
-        let _turn = self.turns.take();
         let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
         place(&mut spec, volumes, nics)?;
         // A move may have left its note before the VM was listed on this machine.
@@ -310,16 +318,16 @@ impl VmHost for Host {
         // The guest of an earlier run has ended, but its VMM may still be there.
         self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
             .map_err(|error| chain(&error))?;
-        memory::check(spec.memory.0)?;
         let (adapter, notice) = match vmm {
             Some(kind) => (kind.adapter(self.root.clone()), None),
             None => choose(&self.root, &spec, worker::needs_bios)
                 .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
         };
+        self.admit(&spec)?;
         let start = || {
             let started = adapter.start(&spec)?;
             self.set_paused(&spec.name, false);
-            (self.scopes.enter)(&spec, started.process.pid);
+            self.enter_scope(&spec, started.process.pid);
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
@@ -333,12 +341,14 @@ impl VmHost for Host {
         ));
         self.services
             .start(&spec, |volume| socket_of(volumes, volume), run, start)
+            .inspect_err(|_| self.has_not_booted(&spec.name))
             .map_err(|error| chain(&*error))
     }
 
     fn stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), String> {
         self.try_stop(name, patience, off)
             .map_err(|error| chain(&error))?;
+        self.release_memory(name);
         let end = Instant::now() + SAVE_TIMEOUT;
         while !self.services.end(name) && Instant::now() < end {
             std::thread::sleep(SAVE_PAUSE);
@@ -394,6 +404,9 @@ impl VmHost for Host {
             };
         };
         let patience = Timeout::cancellable(act.guest_timeout(), off);
+        if matches!(act, VmAct::Kill | VmAct::Stop { .. }) {
+            self.will_restart(name);
+        }
         let done = match act {
             VmAct::Status => {
                 // Until the start has ended it may still fail, and the notices are those of the last one.
@@ -469,11 +482,7 @@ impl VmHost for Host {
             Ok(definition) => definition,
             Err(why) => return vec![why],
         };
-        if let Some(Err(why)) = self
-            .pid(&spec.name)
-            .is_none()
-            .then(|| memory::check(spec.memory.0))
-        {
+        if let Some(Err(why)) = self.pid(&spec.name).is_none().then(|| self.check_start(&spec)) {
             return vec![why];
         }
         let mut errors = Vec::new();

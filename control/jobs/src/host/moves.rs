@@ -9,14 +9,13 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use unibody_client::text::chain;
-use unibody_client::usage::guest_memory;
 use unibody_client::vm_host::{Progress, VmHost, VmMover, VmNeeds, VmNic};
 use unibody_vmm_adapter::VmmError;
 use unibody_vmm_adapter::migration::{self, Copying, Frozen};
 
 use super::definition::Definition;
 use super::services::{Run, note_file};
-use super::{Host, lock, memory, place, socket_of};
+use super::{Host, lock, place, socket_of};
 
 /// The first line of an offer. The disk for cloud-init follows it.
 #[derive(Serialize, Deserialize)]
@@ -50,7 +49,7 @@ impl Host {
         if let Some(pid) = self.pid(name).filter(|pid| Some(*pid) != before)
             && let Some(spec) = spec.or_else(|| self.root.spec(name).ok())
         {
-            (self.scopes.enter)(&spec, pid);
+            self.enter_scope(&spec, pid);
         }
         outcome.map_err(|error| chain(&error))
     }
@@ -61,8 +60,7 @@ impl VmMover for Host {
         migration::check_runs(&self.root, name).map_err(|error| chain(&error))?;
         let spec = self.spec(name)?;
         // The copy reads every page, and so the guest holds them all.
-        let held = self.pid(name).map_or(0, guest_memory);
-        memory::check(spec.memory.0.saturating_sub(held)).map_err(|why| format!("on its own node, {why}"))?;
+        self.check_copy(&spec)?;
         let disks = spec.volumes.iter().map(|volume| volume.name.clone()).collect();
         Ok((Definition { vmm: None, spec }.to_json()?.0, disks))
     }
@@ -122,12 +120,12 @@ impl VmMover for Host {
             })?;
         (vm.seed, vm.spec.name) = (parts.next().unwrap_or_default().to_vec(), name.to_owned());
         place(&mut vm.spec, volumes, nics)?;
-        memory::check(vm.spec.memory.0)?;
+        self.admit(&vm.spec)?;
         remove(&self.root.uefi_variables(name))?;
         remove(&self.notices_file(name))?;
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
-                (self.scopes.enter)(&vm.spec, pid)
+                self.enter_scope(&vm.spec, pid)
             })?)
         };
         let loaded = self.services.start(
@@ -136,6 +134,8 @@ impl VmMover for Host {
             Run::Moved(run),
             load,
         );
+        // It now holds all its memory, or none.
+        self.release_memory(name);
         loaded.map_err(|error| chain(&*error))
     }
 
@@ -146,6 +146,7 @@ impl VmMover for Host {
     fn end(&self, name: &str, ran_here_last: bool) -> Result<(), String> {
         lock(&self.frozen).remove(name);
         if !ran_here_last {
+            self.release_memory(name);
             remove(&self.root.uefi_variables(name))?;
         }
         remove(&note_file(&self.root, name))

@@ -213,6 +213,18 @@ fn an_operator_reaches_no_node_no_closed_network_and_no_backup() {
         ),
         403
     );
+    let bound = "m 1 net=lan address=192.0.2.5";
+    node.done("PUT", "/v1/vms/m", &json!({ "definition": bound }));
+    assert_eq!(
+        [
+            bound,
+            "m 1 net=lan",
+            &format!("{bound} address=192.0.2.1"),
+            &format!("{bound} net=lan")
+        ]
+        .map(define),
+        [204, 403, 403, 403]
+    );
     node.done("PUT", "/v1/vms/m", &json!({ "definition": "m 1 tap=t0" }));
     node.done(
         "PUT",

@@ -102,6 +102,7 @@ fn needs(definition: &Value) -> VmNeeds {
         }
         match key {
             "net" => needs.nics.push(nic(NicLink::Network)),
+            "address" => needs.nics[0].filter.addresses.push(value.parse().unwrap()),
             "tap" => needs.nics.push(nic(NicLink::Tap)),
             "ha" => needs.ha = value.parse().unwrap(),
             "publish" => {

@@ -31,6 +31,7 @@ mod restart;
 mod shut_down;
 mod snapshots;
 mod start_order;
+mod turns;
 mod vm_controller;
 mod vm_nics;
 

@@ -1,51 +1,54 @@
 //! Lets only a few VMs start at once. Hundreds would share the processors until all of them ran into their timeouts.
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-
-use super::lock;
 
 /// Starts at once for each processor. A start also waits, for its volumes and its VMM.
 const PER_CORE: usize = 2;
-/// If no start ends for so long, those in progress hang, and another one may begin.
+/// A start that takes so long may hang, and no longer holds up others.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) struct Turns {
     most: usize,
-    /// The starts in progress, and when one last began.
-    taken: Mutex<(usize, Instant)>,
+    /// When each start in progress began.
+    taken: Mutex<Vec<Instant>>,
     freed: Condvar,
 }
 
 /// The right to start a VM, until it is dropped.
-pub(super) struct Turn<'a>(&'a Turns);
+pub(super) struct Turn<'a>(&'a Turns, Instant);
 
 impl Turns {
     pub(super) fn for_this_machine() -> Self {
         Turns {
             most: PER_CORE * std::thread::available_parallelism().map_or(1, usize::from),
-            taken: Mutex::new((0, Instant::now())),
+            taken: Mutex::default(),
             freed: Condvar::new(),
         }
     }
 
+    fn lock(&self) -> MutexGuard<'_, Vec<Instant>> {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn take(&self) -> Turn<'_> {
-        let mut taken = lock(&self.taken);
-        while taken.0 >= self.most && taken.1.elapsed() < STUCK_AFTER {
-            taken = self
-                .freed
-                .wait_timeout(taken, STUCK_AFTER)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+        let mut taken = self.lock();
+        while taken.iter().filter(|at| at.elapsed() < STUCK_AFTER).count() >= self.most {
+            let woken = self.freed.wait_timeout(taken, STUCK_AFTER);
+            taken = woken.unwrap_or_else(PoisonError::into_inner).0;
         }
-        *taken = (taken.0 + 1, Instant::now());
-        Turn(self)
+        let now = Instant::now();
+        taken.push(now);
+        Turn(self, now)
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        lock(&self.0.taken).0 -= 1;
+        let mut taken = self.0.lock();
+        if let Some(index) = taken.iter().position(|at| *at == self.1) {
+            taken.swap_remove(index);
+        }
         self.0.freed.notify_one();
     }
 }

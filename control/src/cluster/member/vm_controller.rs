@@ -33,6 +33,7 @@ use super::context::Context;
 use super::input::{Input, Running};
 use super::migration::{Departure, Move};
 use super::placed::{forget_placement, placement, record_placement};
+use super::turns::Turns;
 use super::{start_order, vm_nics};
 use crate::agent::volumes::Volumes;
 use crate::random::random;
@@ -122,6 +123,7 @@ impl ManagedVm {
 /// Starts and ends the VMs of this node, and carries out user requests to them.
 pub(super) struct VmController {
     host: Arc<dyn VmHost>,
+    turns: Arc<Turns>,
     vms: BTreeMap<String, ManagedVm>,
     /// The result of the last listing, or `None` if it is out of date.
     running: Option<Running>,
@@ -150,6 +152,7 @@ impl VmController {
     pub(super) fn new(host: Arc<dyn VmHost>, connected: BTreeSet<String>) -> Self {
         VmController {
             host,
+            turns: Arc::new(Turns::for_this_machine()),
             vms: BTreeMap::new(),
             running: None,
             names: Vec::new(),
@@ -333,18 +336,23 @@ impl VmController {
                     });
                     continue;
                 }
-                let (networks, dir) = (context.networks.clone(), context.state_dir.clone());
+                let (node, turns) = (context.clone(), Arc::clone(&self.turns));
                 let (state, vm) = (Arc::clone(state), Arc::clone(vm));
-                if networks.has_taps(name, &vm) {
+                if node.networks.has_taps(name, &vm) {
                     self.connected.insert(name.clone());
                 }
                 self.work(context, name, None, move |host, name, _| {
-                    forget_placement(&dir, name)?;
-                    let nics = vm_nics::connect(&networks, &state, name, &vm)?;
+                    forget_placement(&node.state_dir, name)?;
+                    let nics = vm_nics::connect(&node.networks, &state, name, &vm)?;
+                    let _turn = turns.take();
+                    // It may have been stopped or placed elsewhere while it waited.
+                    if time_to_end(&node.cluster.view().state, node.me, name, Some(vm.epoch)).is_some() {
+                        return Ok(());
+                    }
                     let instance =
                         |volume: &str| state.volumes.get(volume).map_or(0, |volume| volume.instance);
                     host.start(&vm.spec.definition, &sockets, &nics, &instance)?;
-                    record_placement(&dir, name, vm.epoch)
+                    record_placement(&node.state_dir, name, vm.epoch)
                 });
             }
         }
