@@ -21,6 +21,10 @@ use super::{Contact, Types};
 
 /// The slowest rate at which a snapshot may be sent, in bytes per millisecond. The timeout allows for it.
 const SNAPSHOT_PACE: u64 = 16 << 10;
+/// Pause between two attempts to reach a node.
+const BACKOFF: Duration = Duration::from_millis(200);
+/// How long a snapshot is offered to a node that cannot be reached. Raft would read it anew for each attempt.
+const SNAPSHOT_KEPT: Duration = Duration::from_secs(20);
 /// How long a call goes on although Raft has given up on it, so that its connection serves the next one. Otherwise each late
 /// heartbeat would cost a handshake, which makes the next one late too. To Raft this is a delayed message.
 const LATE_MAX: Duration = Duration::from_millis(1500);
@@ -128,7 +132,21 @@ impl RaftNetwork<Types> for Client {
             bytes,
         };
         let limit = option.hard_ttl() + Duration::from_millis(bytes / SNAPSHOT_PACE);
-        let sending = self.peers.call(self.target, &call, &snapshot.snapshot, limit);
+        let sending = async {
+            let begun = Instant::now();
+            loop {
+                match self
+                    .peers
+                    .call(self.target, &call, &snapshot.snapshot, limit)
+                    .await
+                {
+                    Err(CallError::Unreached(..)) if begun.elapsed() < SNAPSHOT_KEPT => {
+                        tokio::time::sleep(BACKOFF).await
+                    }
+                    reply => break reply,
+                }
+            }
+        };
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             reply = sending => reply,
@@ -145,7 +163,7 @@ impl RaftNetwork<Types> for Client {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(Duration::from_millis(200)))
+        Backoff::new(std::iter::repeat(BACKOFF))
     }
 }
 

@@ -109,7 +109,7 @@ impl Core {
             identity.node,
             Arc::new(config(&options.timing)?),
             Network(Arc::clone(&peers), store.elections.clone()),
-            LogStore(store.clone()),
+            LogStore::new(store.clone()),
             MachineStore::new(store.clone(), machine, sender),
         )
         .await

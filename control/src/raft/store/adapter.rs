@@ -19,7 +19,20 @@ const CHECK_PAUSE_FACTOR: u32 = 100;
 
 /// The log, as Raft uses it.
 #[derive(Clone)]
-pub(in crate::raft) struct LogStore(pub(in crate::raft) Store);
+pub(in crate::raft) struct LogStore {
+    store: Store,
+    /// Where the last read for a follower began. Each follower has its own reader.
+    last_start: Option<u64>,
+}
+
+impl LogStore {
+    pub(in crate::raft) fn new(store: Store) -> Self {
+        LogStore {
+            store,
+            last_start: None,
+        }
+    }
+}
 
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -28,13 +41,15 @@ impl RaftLogReader<Types> for LogStore {
     ) -> RaftResult<Vec<Entry<Types>>> {
         let range = (range.start_bound().cloned(), range.end_bound().cloned());
         let read = move |store: &Store| store.entries(range, usize::MAX);
-        self.0.retry(read, |e| StorageIOError::read_logs(e)).await
+        self.store.retry(read, |e| StorageIOError::read_logs(e)).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> RaftResult<Vec<Entry<Types>>> {
         let range = (Bound::Included(start), Bound::Excluded(end));
-        let read = move |store: &Store| store.entries(range, READ_MAX);
-        self.0.retry(read, |e| StorageIOError::read_logs(e)).await
+        // Raft reads them again for each attempt to reach a dead follower. One entry is enough to find out whether it is back.
+        let is_repeated = self.last_start.replace(start) == Some(start);
+        let read = move |store: &Store| store.entries(range, if is_repeated { 0 } else { READ_MAX });
+        self.store.retry(read, |e| StorageIOError::read_logs(e)).await
     }
 }
 
@@ -49,7 +64,7 @@ impl RaftLogStorage<Types> for LogStore {
                 last_purged_log_id: purged,
             })
         };
-        self.0.retry(read, |e| StorageIOError::read_logs(e)).await
+        self.store.retry(read, |e| StorageIOError::read_logs(e)).await
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -64,17 +79,17 @@ impl RaftLogStorage<Types> for LogStore {
                 .put("vote", &vote, Durability::Immediate)
                 .map(|()| began.elapsed())
         };
-        self.0.elections.saving();
-        let took = self.0.retry(write, |e| StorageIOError::write_vote(e)).await?;
-        self.0.elections.saved(&vote, took);
-        self.0.slow_writes.note(took, Instant::now());
+        self.store.elections.saving();
+        let took = self.store.retry(write, |e| StorageIOError::write_vote(e)).await?;
+        self.store.elections.saved(&vote, took);
+        self.store.slow_writes.note(took, Instant::now());
         Ok(())
     }
 
     async fn read_vote(&mut self) -> RaftResult<Option<Vote<NodeId>>> {
-        let me = self.0.identity.node;
+        let me = self.store.identity.node;
         let read = |store: &Store| store.get::<Vote<NodeId>>("vote");
-        let vote = self.0.retry(read, |e| StorageIOError::read_vote(e)).await?;
+        let vote = self.store.retry(read, |e| StorageIOError::read_vote(e)).await?;
         // Raft would let a restarted leader continue in its old term, although the new process does not know the leases
         // and last commits of that term.
         Ok(vote.map(|vote| Vote {
@@ -85,12 +100,12 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> RaftResult<()> {
         let write = move |store: &Store| store.put("committed", &committed, Durability::None);
-        self.0.retry(write, |e| StorageIOError::write_logs(e)).await
+        self.store.retry(write, |e| StorageIOError::write_logs(e)).await
     }
 
     async fn read_committed(&mut self) -> RaftResult<Option<LogId<NodeId>>> {
         let read = |store: &Store| Ok(store.get::<Option<LogId<NodeId>>>("committed")?.flatten());
-        self.0.retry(read, |e| StorageIOError::read_logs(e)).await
+        self.store.retry(read, |e| StorageIOError::read_logs(e)).await
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> RaftResult<()>
@@ -100,21 +115,21 @@ impl RaftLogStorage<Types> for LogStore {
     {
         let entries: Arc<[Entry<Types>]> = entries.into_iter().collect();
         let write = move |store: &Store| store.append(&entries);
-        self.0.retry(write, |e| StorageIOError::write_logs(e)).await?;
+        self.store.retry(write, |e| StorageIOError::write_logs(e)).await?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId<NodeId>) -> RaftResult<()> {
         let write = move |store: &Store| store.remove(log_id.index.., None);
-        self.0.retry(write, |e| StorageIOError::write_logs(e)).await
+        self.store.retry(write, |e| StorageIOError::write_logs(e)).await
     }
 
     async fn purge(&mut self, log_id: LogId<NodeId>) -> RaftResult<()> {
-        let covered = self.0.wait_covered(log_id).await;
+        let covered = self.store.wait_covered(log_id).await;
         covered.map_err(|trouble| StorageIOError::write_logs(&trouble))?;
         let write = move |store: &Store| store.remove(..=log_id.index, Some(log_id));
-        self.0.retry(write, |e| StorageIOError::write_logs(e)).await
+        self.store.retry(write, |e| StorageIOError::write_logs(e)).await
     }
 }
 

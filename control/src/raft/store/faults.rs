@@ -122,7 +122,7 @@ async fn work(failing: Option<u64>) -> u64 {
     store.start();
     let at_start = lock(&device.0).operations;
     lock(&device.0).failing = failing.map(|failing| at_start + failing);
-    let mut log = LogStore(store.clone());
+    let mut log = LogStore::new(store.clone());
     let vote = Vote::new(3, NodeId(2));
     append(&store, 1, 0..6).await;
     log.save_vote(&vote).await.unwrap();

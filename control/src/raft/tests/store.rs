@@ -22,7 +22,7 @@ impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for Fresh {
         let machine = MachineStore::new(store.clone(), machine, views);
         // The suite purges the log at any index.
         store.mark_all_covered();
-        Ok((dir, LogStore(store), machine))
+        Ok((dir, LogStore::new(store), machine))
     }
 }
 
@@ -68,7 +68,7 @@ async fn snapshot(last: u64) -> Snapshot<Types> {
 async fn the_log_is_purged_only_after_the_snapshot_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let (store, mut machine) = open(&dir, true);
-    let mut log = LogStore(store.clone());
+    let mut log = LogStore::new(store.clone());
     let from_leader = snapshot(7).await;
     {
         let mut purging = std::pin::pin!(log.purge(at(7)));
@@ -78,7 +78,7 @@ async fn the_log_is_purged_only_after_the_snapshot_is_durable() {
             early.is_err(),
             "the log was purged before the snapshot was durable"
         );
-        let stored = LogStore(store.clone()).get_log_state().await.unwrap();
+        let stored = LogStore::new(store.clone()).get_log_state().await.unwrap();
         assert_eq!(stored.last_purged_log_id, None);
         machine
             .install_snapshot(&from_leader.meta, from_leader.snapshot)
@@ -90,7 +90,7 @@ async fn the_log_is_purged_only_after_the_snapshot_is_durable() {
     drop((log, store, machine));
     // The next process also knows what the snapshot covers.
     let (store, _machine) = open(&dir, false);
-    LogStore(store).purge(at(7)).await.unwrap();
+    LogStore::new(store).purge(at(7)).await.unwrap();
 }
 
 #[tokio::test]
@@ -100,7 +100,7 @@ async fn a_purge_fails_if_the_snapshot_cannot_be_installed() {
     let meta = snapshot(7).await.meta;
     let garbage = Box::new(b"no snapshot".to_vec());
     machine.install_snapshot(&meta, garbage).await.unwrap_err();
-    LogStore(store).purge(at(7)).await.unwrap_err();
+    LogStore::new(store).purge(at(7)).await.unwrap_err();
 }
 
 /// Snapshots are built concurrently with the state machine: one that was begun before the leader's arrived may be
@@ -122,4 +122,18 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
     drop((slow, store, machine));
     let (_store, mut machine) = open(&dir, false);
     assert_eq!(machine.applied_state().await.unwrap().0, Some(at(7)));
+}
+
+#[tokio::test]
+async fn a_follower_that_does_not_answer_costs_one_entry_for_each_attempt() {
+    use openraft::storage::{RaftLogReader, RaftLogStorageExt};
+    let (_dir, mut log, _) = Fresh.build().await.unwrap();
+    let entry = |index| Entry::<Types> {
+        log_id: at(index),
+        payload: EntryPayload::Blank,
+    };
+    log.blocking_append((0..10).map(entry)).await.unwrap();
+    for (start, count) in [(2, 8), (2, 1), (2, 1), (3, 7)] {
+        assert_eq!(log.limited_get_log_entries(start, 10).await.unwrap().len(), count);
+    }
 }
