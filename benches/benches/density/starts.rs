@@ -15,7 +15,7 @@ use unibody_vmm_adapter::guest::{KERNEL, verdict};
 use crate::site::{Bench, Site, TIMEOUT, name, row, side_by_side, spread, until};
 
 /// What a tiny guest, its emulating VMM and its volume take at most, and what is left to the machine, bytes.
-const MEMORY: (u64, u64) = (32 << 20, 3 << 30);
+const MEMORY: (u64, u64) = (23 << 20, 2 << 30);
 /// VMMs that the script starts at once, for each core.
 const SCRIPT_PER_CORE: usize = 4;
 /// The seconds after which the leader takes VMs from a silent node: its lease, and the margin.
