@@ -8,12 +8,16 @@
 //! region of another instance (a memory disk that lost its contents, another volume) must not be resumed: the guest
 //! would not notice that its writes are gone.
 //!
+//! An *annex* may follow, with the same for each queue at [`QUEUE_SIZE_MAX`]. It is for queues that turn out larger than the front end has
+//! said: Debian 13's QEMU 10.0 names 128 descriptors, and offers its guest 1024. Older versions ignore it.
+//!
 //! The front end can write to the log at any time. Its contents therefore decide only which of that front end's own
 //! requests are resubmitted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
+use super::QUEUE_SIZE_MAX;
 use super::guest::Mapping;
 
 const QUEUE_HEADER: usize = 16;
@@ -61,6 +65,11 @@ pub(crate) fn region_bytes(queues: u16, size: u16) -> u64 {
     (queue_bytes(size) * usize::from(queues) + TRAILER) as u64
 }
 
+/// The same with the annex.
+pub(crate) fn bytes_with_annex(queues: u16, size: u16) -> u64 {
+    region_bytes(queues, size) + (queue_bytes(QUEUE_SIZE_MAX) * usize::from(queues)) as u64
+}
+
 /// The log of a device.
 #[derive(Debug)]
 pub(crate) struct Region {
@@ -83,8 +92,10 @@ impl Region {
             size,
             resumed: Resumed::Fresh,
         };
-        let used_before =
-            (0..queues).any(|i| region.u16_at(region.queue_at(i) + 8).load(Ordering::Relaxed) != 0);
+        let mut parts = (0..queues)
+            .flat_map(|i| [size, QUEUE_SIZE_MAX].map(|size| region.queue_at(i, size)))
+            .flatten();
+        let used_before = parts.any(|at| region.u16_at(at + 8).load(Ordering::Relaxed) != 0);
         let ours = region.u64_at(region.trailer()).load(Ordering::Relaxed) == MAGIC.to_le();
         let same = ours && region.instance() == instance;
         region.resumed = match (used_before, same) {
@@ -109,14 +120,6 @@ impl Region {
         self.resumed
     }
 
-    pub(crate) fn queues(&self) -> u16 {
-        self.queues
-    }
-
-    pub(crate) fn size(&self) -> u16 {
-        self.size
-    }
-
     /// The guest does not flush.
     pub(crate) fn write_through(&self) -> bool {
         self.u8_at(self.trailer() + 32).load(Ordering::Acquire) != 0
@@ -132,8 +135,15 @@ impl Region {
         queue_bytes(self.size) * usize::from(self.queues)
     }
 
-    fn queue_at(&self, index: u16) -> usize {
-        queue_bytes(self.size) * usize::from(index)
+    /// Where the log of a queue of this size begins, if there is room for it.
+    fn queue_at(&self, index: u16, size: u16) -> Option<usize> {
+        let has_annex = self.mapping.len() as u64 >= bytes_with_annex(self.queues, self.size);
+        let (first, size) = match size <= self.size {
+            true => (0, self.size),
+            false if has_annex && size <= QUEUE_SIZE_MAX => (self.trailer() + TRAILER, QUEUE_SIZE_MAX),
+            false => return None,
+        };
+        (index < self.queues).then(|| first + queue_bytes(size) * usize::from(index))
     }
 
     fn instance(&self) -> u128 {
@@ -182,8 +192,8 @@ pub(crate) struct Log {
 impl Log {
     /// The log of queue `index`, of `size` descriptors; `None` if the region has no room for it.
     pub(crate) fn new(region: Arc<Region>, index: u16, size: u16) -> Option<Self> {
-        (index < region.queues() && size <= region.size()).then(|| Log {
-            base: region.queue_at(index),
+        Some(Log {
+            base: region.queue_at(index, size)?,
             size,
             region,
             counter: 0,

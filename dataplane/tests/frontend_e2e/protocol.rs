@@ -350,12 +350,22 @@ fn an_export_ends_its_queues_before_its_connection() {
 
 #[test]
 fn the_next_process_resumes_requests_from_the_in_flight_log() {
+    resume_from_a_log_for(SIZE);
+}
+
+#[test]
+fn a_queue_may_be_larger_than_the_front_end_has_said() {
+    resume_from_a_log_for(SIZE / 2);
+}
+
+fn resume_from_a_log_for(size: u16) {
     let (dir, path, plane, export) = served();
     let next = dir.path().join("b.sock");
     let mut frontend = negotiate(&path);
     let mut driver = Driver::new();
-    let asked = VhostUserInflight::new(0, 0, 4, SIZE);
+    let asked = VhostUserInflight::new(0, 0, 4, size);
     let (log, file) = frontend.get_inflight_fd(&asked).unwrap();
+    assert_eq!(log.queue_size, size);
     frontend.set_inflight_fd(&log, file.as_raw_fd()).unwrap();
     start(&mut frontend, &driver, 0);
     driver.put(0x8000, &[0x77; 512]);

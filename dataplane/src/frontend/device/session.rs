@@ -447,7 +447,7 @@ impl VhostUserBackendReqHandlerMut for Session {
         if queues == 0 || queues > config.queues_max || size == 0 || size > config.queue_size_max {
             return Err(self.refuse(format_args!("an in-flight region for {queues} queues of {size}")));
         }
-        let bytes = inflight::region_bytes(queues, size);
+        let bytes = inflight::bytes_with_annex(queues, size);
         let file = shared_memory(bytes, true).map_err(Error::ReqHandlerError)?;
         Ok((VhostUserInflight::new(bytes, 0, queues, size), file))
     }
@@ -462,7 +462,7 @@ impl VhostUserBackendReqHandlerMut for Session {
             return Err(self.refuse("an in-flight region while a queue is running"));
         }
         // Map only the bytes that the log needs, whatever size the front end claims.
-        let bytes = given.mmap_size.min(inflight::region_bytes(queues, size));
+        let bytes = given.mmap_size.min(inflight::bytes_with_annex(queues, size));
         let mapping = Mapping::new(&file, given.mmap_offset, bytes, self.memory.mapped_bytes())
             .map_err(|why| self.refuse(why))?;
         let Some(region) = inflight::Region::new(mapping, queues, size, config.instance) else {
