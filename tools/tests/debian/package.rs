@@ -127,9 +127,9 @@ fn start_vms(machine: &mut Machine) {
         )
     });
     machine.run(&documented("unibody network create"));
-    for vm in ["saves", "deaf"] {
+    for (vm, class) in [("saves", "nvme"), ("deaf", "hdd")] {
         machine.run(&format!(
-            "unibody volume create {vm} --size 16M --mirror 1; unibody vm start {vm}.toml"
+            "unibody volume create {vm} --size 16M --mirror 1 --class {class}; unibody vm start {vm}.toml"
         ));
         machine.wait_for(vm, "wrote");
         let scope = format!("grep . /sys/fs/cgroup/machine.slice/unibody-vm-{vm}-*.scope/cgroup.procs");
@@ -146,6 +146,8 @@ fn start_vms(machine: &mut Machine) {
     machine.run(&format!(
         "for pid in $({VMMS}); do ls -l /proc/$pid/fd | grep vhost-net; done"
     ));
+    // The BIOS takes a larger queue than the tiny guest.
+    machine.run("! journalctl -u unibody | grep 'front end refused'");
     let scores = format!("for pid in $({NODE}; {VMMS}); do cat /proc/$pid/oom_score_adj; done | xargs");
     assert_eq!(machine.run(&scores), "-900 0 0");
 }
@@ -180,10 +182,14 @@ fn check_vlan(machine: &mut Machine) {
 }
 
 fn check_limit(machine: &mut Machine) {
-    for (cpu, quota) in [("0.5", "50000"), ("0", "max")] {
+    let file = "/sys/fs/cgroup/machine.slice/unibody-vm-deaf-*.scope/cpu.max";
+    // Without a limit, systemd may remove the file.
+    let lines = [
+        format!("grep -x '50000 100000' {file}"),
+        format!("! grep -s '^[0-9]' {file}"),
+    ];
+    for (cpu, line) in ["0.5", "0"].into_iter().zip(lines) {
         machine.run(&format!("unibody vm limit deaf --cpu {cpu}"));
-        let line =
-            format!("grep -x '{quota} 100000' /sys/fs/cgroup/machine.slice/unibody-vm-deaf-*.scope/cpu.max");
         retry(|| machine.0.must(&line, TIMEOUT));
     }
 }
@@ -191,7 +197,8 @@ fn check_limit(machine: &mut Machine) {
 /// First a program takes all memory. Then the kernel has to choose among the node and the VMMs, of which the node is the largest.
 fn run_out_of_memory(machine: &mut Machine) {
     let node = machine.run(NODE);
-    machine.run("! tail /dev/zero; echo f >/proc/sysrq-trigger");
+    // In a scope, because systemd would stop the service of these commands.
+    machine.run("! systemd-run --scope tail /dev/zero; echo f >/proc/sysrq-trigger");
     let killed =
         "dmesg | grep -o 'Killed process [0-9]* (....' | cut -d '(' -f 2 | xargs | grep -x 'tail qemu'";
     retry(|| machine.0.must(killed, TIMEOUT));
@@ -204,9 +211,10 @@ fn run_out_of_memory(machine: &mut Machine) {
     retry(|| {
         machine
             .0
-            .must("grep -c 'GUEST OK' saves.log deaf.log | grep :2", TIMEOUT)
+            .must("grep verified /srv/saves.log /srv/deaf.log", TIMEOUT)
     });
     assert_eq!(machine.run(NODE), node);
+    machine.run(": >saves.log");
 }
 
 /// As the nightly update of Ubuntu does it.
