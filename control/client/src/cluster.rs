@@ -21,6 +21,7 @@ use crate::moves::{Advice, MoveStatus, NewMove};
 use crate::text::size;
 use crate::usage::Usage;
 use crate::vm_host::VmVolume;
+use crate::vm_limit::{VmLimitChange, VmLimits};
 
 /// Time for a node to answer. Some requests wait for other nodes.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -325,6 +326,11 @@ impl Client {
     /// Has a VM shut down, or killed after `seconds`. It does not wait for that.
     pub fn stop_vm(&self, name: &str, seconds: u64) -> Result<()> {
         self.post(&path("vms", name, "/stop"), &VmStop { seconds })
+    }
+
+    /// Changes the limits of a VM on CPU and network. Returns the new ones.
+    pub fn limit_vm(&self, name: &str, change: VmLimitChange) -> Result<VmLimits> {
+        self.post(&path("vms", name, "/limit"), &change)
     }
 
     /// Shuts a VM down, or kills it after `seconds`, and has it started again.

@@ -1,12 +1,8 @@
 //! The JSON of a VM's limits on CPU and network.
 
-use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use unibody_state::VmLimit;
 use utoipa::ToSchema;
-
-use crate::Client;
-use crate::cluster::path;
 
 /// A change of the limits of a VM. An absent one stays as it is, and 0 removes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -43,12 +39,5 @@ impl std::fmt::Display for VmLimits {
             (0, _) => write!(f, "at most {network}"),
             _ => write!(f, "at most {cpu}, and {network}"),
         }
-    }
-}
-
-impl Client {
-    /// Changes the limits of a VM on CPU and network. Returns the new ones.
-    pub fn limit_vm(&self, name: &str, change: VmLimitChange) -> Result<VmLimits> {
-        self.post(&path("vms", name, "/limit"), &change)
     }
 }

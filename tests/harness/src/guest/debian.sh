@@ -75,7 +75,7 @@ done
 # The file system of the server is a module. Its initramfs is BusyBox with the modules that it needs, unpacked in their order.
 # `FIRST=` on the kernel's command line names another first process.
 server_initramfs() {
-    mkdir -p early/dev early/root
+    mkdir -p early/dev early/mnt
     cp root/usr/bin/busybox early
     modules=$(chroot root modprobe -S "$(ls root/usr/lib/modules)" --show-depends -a virtio_blk crc32c_generic ext4 |
         awk '$1 == "insmod" && !seen[$2]++ { print $2 }')
@@ -84,8 +84,8 @@ server_initramfs() {
         xz -dc "root$module" >"early/$(basename "$module" .xz)"
         echo "/busybox insmod /$(basename "$module" .xz)" >>early/init
     done
-    printf '%s\n' 'until /busybox mount -t ext4 /dev/vda1 /root; do /busybox sleep 1; done' '/busybox mount --move /dev /root/dev' \
-        'exec /busybox switch_root /root "${FIRST:-/sbin/init}" "$@"' >>early/init
+    printf '%s\n' 'until /busybox mount -t ext4 /dev/vda1 /mnt; do /busybox sleep 1; done' '/busybox mount --move /dev /mnt/dev' \
+        'exec /busybox switch_root /mnt "${FIRST:-/sbin/init}" "$@"' >>early/init
     chmod +x early/init
     (cd early && find . | ../root/usr/bin/busybox cpio -o -H newc) >initrd.img
 }
