@@ -337,6 +337,10 @@ static void wait_for_the_button(void)
         outb(i ? 0x21 : 0x20, words[0][i]);
         outb(i ? 0xa1 : 0xa0, words[1][i]);
     }
+    /* QEMU emulates each period of the PIT, although its interrupt is masked. In mode 0 it counts down once. */
+    outb(0x43, 0x30);
+    outb(0x40, 1);
+    outb(0x40, 0);
     outw(0x602, 0x100);
     for (;;) {
         /* An interrupt between the two instructions is taken at the second one. */
