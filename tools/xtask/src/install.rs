@@ -1,4 +1,4 @@
-//! Installs what the checks need: Debian packages, tools, the Debian image, and released versions of the program.
+//! Installs what the checks need: Debian packages, tools, the Debian images, and released versions of the program.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -188,18 +188,21 @@ pub(crate) fn nextest(arguments: &str) -> Result<Command> {
     Ok(cargo(&arguments))
 }
 
-/// Builds the image of the Debian tests.
-pub(crate) fn debian_image() -> Result<()> {
+/// Builds the images of the Debian tests.
+pub(crate) fn debian_images() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!(
             "run this as root: otherwise the tests with Debian or with network namespaces would be skipped"
         );
     }
     let script = source().join("tests/harness/src/guest/debian.sh");
-    run(Command::new("unshare")
-        .args(["--mount", "sh"])
-        .arg(script)
-        .arg(target().join("tmp")))
+    ["cloud", "server"].into_iter().try_for_each(|kind| {
+        run(Command::new("unshare")
+            .args(["--mount", "sh"])
+            .arg(&script)
+            .arg(target().join("tmp"))
+            .arg(kind))
+    })
 }
 
 /// Builds each release from git's history, once. Returns their programs, as a list like `PATH`.

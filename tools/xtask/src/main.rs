@@ -152,7 +152,7 @@ fn prepare(tier: Tier) -> Result<Environment> {
             .and_then(|()| npm("run --silent check"))
     })?;
     if tier >= Tier::Full {
-        step("Debian image, beside the compilation", install::debian_image)?;
+        step("Debian images, beside the compilation", install::debian_images)?;
         environment.push((
             "UNIBODY_RELEASES",
             step("releases, beside the compilation", install::releases)?,
