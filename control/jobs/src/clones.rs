@@ -319,6 +319,15 @@ mod tests {
     }
 
     #[test]
+    fn a_clone_keeps_its_allow_list_and_not_the_addresses() {
+        let text = "name = 'a'\nmemory = '32M'\n[boot]\nkernel = '/k'\n[[networks]]\nnetwork = 'office'\naddresses = ['10.0.0.5']\nallow = []";
+        let original = VmSpec::parse_unplaced(text).unwrap();
+        let clone = renamed(&original, "b").unwrap();
+        assert!(has_unique_parts(&original) && !has_unique_parts(&clone));
+        assert!(clone.networks[0].allow.is_some());
+    }
+
+    #[test]
     fn the_volumes_of_a_clone_are_named_after_it() {
         let names = ["web1", "web1.uefi", "web12", "data"].map(|volume| volume_name("web1", volume, "w"));
         assert_eq!(names, ["w", "w.uefi", "w.web12", "w.data"]);

@@ -151,6 +151,27 @@ fn check_allow_list(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
     assert_eq!(client.recv(&mut [0; 6000]).unwrap(), 5000, "so should fragments");
 }
 
+/// A flood of broadcasts leaves the rate for other frames.
+fn check_broadcasts(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
+    cluster.run(1, &words("vm limit a --network 2Mbit"));
+    wait_until("the limit applies", || is_limited(b, a, 250_000.0));
+    let (sender, receiver) = (b.udp(0), a.udp(0));
+    sender.set_broadcast(true).unwrap();
+    receiver.set_read_timeout(Some(SHORT)).unwrap();
+    // The ten datagrams fit into the burst of their own rate, once that has recovered.
+    wait_until("datagrams pass in the midst of broadcasts", || {
+        (0..10).all(|_| {
+            for _ in 0..1000 {
+                sender.send_to(&[0; 1000], "255.255.255.255:65000").unwrap();
+            }
+            sender
+                .send_to(&[0; 1400], receiver.local_addr().unwrap())
+                .unwrap();
+            receiver.recv(&mut [0; 1400]).is_ok()
+        })
+    });
+}
+
 /// Sends 4 MB. Returns whether no more arrived than a second's burst and the rate allow.
 fn is_limited(from: &FakeGuest, to: &FakeGuest, rate: f64) -> bool {
     let (sender, receiver, begun, mut arrived) = (from.udp(0), to.udp(0), Instant::now(), 0);
@@ -189,4 +210,5 @@ fn a_guest_in_a_bridged_network_is_filtered_while_it_runs() {
             [(&a, &b), (&b, &a)].map(|(from, to)| is_limited(from, to, 250_000.0)) == [is_wanted; 2]
         });
     }
+    check_broadcasts(&cluster, &a, &b);
 }
