@@ -19,6 +19,10 @@ mod mover;
 
 pub use mover::{Progress, VmMover};
 
+/// Part of every error with which a machine refuses a guest for want of real memory. The leader looks for it in the reason of
+/// a failed move, which may come from another version.
+pub const LACKS_MEMORY: &str = "of memory, and the machine has only";
+
 /// The resources that the definition of a VM asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmNeeds {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use unibody_client::text::size;
 use unibody_client::usage::{MachineUsage, guest_memory};
-use unibody_client::vm_host::VmHost;
+use unibody_client::vm_host::{LACKS_MEMORY, VmHost};
 use unibody_vmm_adapter::VmSpec;
 
 use super::{Host, lock};
@@ -51,7 +51,7 @@ impl Ledger {
         );
         (bytes <= spare).then_some(()).ok_or_else(|| {
             format!(
-                "the guest would take {} of memory, and the machine has only {} to spare",
+                "the guest would take {} {LACKS_MEMORY} {} to spare",
                 size(bytes),
                 size(spare)
             )
@@ -75,7 +75,8 @@ impl Host {
         ledger.check(name, bytes, available, |other| self.held(other), Instant::now())
     }
 
-    fn need(&self, ledger: &mut Ledger, spec: &VmSpec) -> Result<u64, String> {
+    /// What a guest needs to start, if the machine can spare that.
+    fn checked_need(&self, ledger: &mut Ledger, spec: &VmSpec) -> Result<u64, String> {
         let bytes = ledger.need(&spec.name, spec.memory.0, Instant::now());
         let checked = self.check_memory(ledger, &spec.name, bytes);
         checked
@@ -85,13 +86,13 @@ impl Host {
 
     /// Checks that a guest could start here.
     pub(super) fn check_start(&self, spec: &VmSpec) -> Result<(), String> {
-        self.need(&mut lock(&self.memory), spec).map(drop)
+        self.checked_need(&mut lock(&self.memory), spec).map(drop)
     }
 
     /// The same for a guest that does start or arrive.
     pub(super) fn admit(&self, spec: &VmSpec) -> Result<(), String> {
         let mut ledger = lock(&self.memory);
-        let bytes = self.need(&mut ledger, spec)?;
+        let bytes = self.checked_need(&mut ledger, spec)?;
         ledger
             .booting
             .insert(spec.name.clone(), (bytes, Instant::now() + BOOT));
@@ -117,7 +118,7 @@ impl Host {
             .insert(name.to_owned(), (unused, Instant::now() + RESTART));
     }
 
-    /// Frees what was admitted for a guest.
+    /// Frees what was admitted for a guest whose start has failed. A reboot keeps its claim for the next attempt.
     pub(super) fn has_not_booted(&self, name: &str) {
         lock(&self.memory).booting.remove(name);
     }

@@ -59,7 +59,6 @@ impl VmMover for Host {
     fn inspect(&self, name: &str) -> Result<(VmNeeds, Vec<String>), String> {
         migration::check_runs(&self.root, name).map_err(|error| chain(&error))?;
         let spec = self.spec(name)?;
-        // The copy reads every page, and so the guest holds them all.
         self.check_copy(&spec)?;
         let disks = spec.volumes.iter().map(|volume| volume.name.clone()).collect();
         Ok((Definition { vmm: None, spec }.to_json()?.0, disks))
@@ -120,9 +119,9 @@ impl VmMover for Host {
             })?;
         (vm.seed, vm.spec.name) = (parts.next().unwrap_or_default().to_vec(), name.to_owned());
         place(&mut vm.spec, volumes, nics)?;
-        self.admit(&vm.spec)?;
         remove(&self.root.uefi_variables(name))?;
         remove(&self.notices_file(name))?;
+        self.admit(&vm.spec)?;
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
                 self.enter_scope(&vm.spec, pid)

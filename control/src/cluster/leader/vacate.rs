@@ -1,15 +1,17 @@
 //! Takes VMs off nodes that are drained or in maintenance, one at a time and the smallest first. A VM is moved alive, and
-//! shut down only if that keeps failing.
+//! shut down only if that keeps failing for another reason than a lack of memory.
 
+use unibody_client::vm_host::LACKS_MEMORY;
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
-    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, State, Vm,
+    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId, State, Vm,
+    VmMove,
 };
 
 use super::fit::VmPlacer;
 
 /// Moves that are tried before a VM is shut down. Each may pause the guest twice as long as the one before.
-pub(crate) const ATTEMPTS: u32 = 3;
+const ATTEMPTS: u32 = 3;
 /// Seconds from the beginning of each to that of the next. They outlast a guest's boot or a VMM's reconnection. The last
 /// is for a VM that may not be shut down.
 const RETRY_S: [u64; ATTEMPTS as usize] = [5, 20, 300];
@@ -39,10 +41,23 @@ pub(super) fn next(
         .find_map(|(name, vm)| step(state, placer, name, vm, now))
 }
 
+/// Whether a VM stays although its moves fail. One that was refused for want of memory might not start elsewhere either.
+fn must_stay(state: &State, node: NodeId, failed: Option<&VmMove>) -> bool {
+    let lacks_memory =
+        |last: &VmMove| matches!(&last.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY));
+    state.nodes[&node].live_only || failed.is_some_and(lacks_memory)
+}
+
+/// Whether a VM has used up its attempts with this failed move, and stays.
+pub(crate) fn is_unmovable(state: &State, failed: &VmMove) -> bool {
+    failed.repeats + 1 >= ATTEMPTS && must_stay(state, failed.from, Some(failed))
+}
+
 fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {
-    let (failed, is_live_only) = (vm.failed_to_vacate(now), state.nodes[&vm.node?].live_only);
+    let failed = vm.failed_to_vacate(now);
+    let stays = must_stay(state, vm.node?, failed);
     let attempts = failed.map_or(0, |last| last.repeats + 1);
-    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || is_live_only) {
+    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || stays) {
         let pause = RETRY_S[attempts.clamp(1, ATTEMPTS) as usize - 1];
         if failed.is_some_and(|last| now.abs_diff(last.order.at) < pause) || state.running_drill().is_some() {
             return None;
@@ -62,7 +77,7 @@ fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64)
         }
     }
     // A new definition may need less memory than the running guest has.
-    (!is_live_only && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
+    (!stays && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
         name: name.to_owned(),
         epoch: vm.epoch,
     })

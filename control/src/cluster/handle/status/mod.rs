@@ -298,7 +298,7 @@ pub(crate) fn vms(state: &State, reported: Option<&Reported>) -> Vec<VmSummary> 
                     && let MoveOutcome::Kept(why) = &last.outcome
                 {
                     summary.error = Some(format!("it could not be live-migrated: {why}"));
-                    summary.unmovable = state.nodes[&node].live_only && last.repeats + 1 >= vacate::ATTEMPTS;
+                    summary.unmovable = vacate::is_unmovable(state, last);
                 }
             }
             Some((node, None)) => {

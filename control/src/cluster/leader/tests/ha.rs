@@ -301,6 +301,29 @@ fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_onl
 }
 
 #[test]
+fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
+    let (mut state, node) = (cluster_with_vms(3), FIRST);
+    state.apply_all(["isolated", "pinned"].map(|name| run_vm(name, false, None)));
+    state.apply_all([Command::Maintenance { node, on: true }]);
+    let attempts: Vec<_> = (0..400)
+        .filter(|second| {
+            settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
+            let mut refusal = keep(&state, "fenced");
+            if let Command::Migration(MigrationCommand::Keep { why, .. }) = &mut refusal {
+                *why = format!("node n2: 4 GiB {} 1 GiB", unibody_client::vm_host::LACKS_MEMORY);
+            }
+            state.apply(&refusal).is_ok()
+        })
+        .collect();
+    let vm = &state.vms["fenced"];
+    assert_eq!((&*attempts, vm.leaves), (&[0, 5, 25, 325][..], false));
+    assert!(crate::cluster::leader::vacate::is_unmovable(
+        &state,
+        vm.last_move.as_ref().unwrap()
+    ));
+}
+
+#[test]
 fn the_headroom_names_the_vms_for_which_a_failover_finds_no_room() {
     for memory in 0..4 {
         let mut state = cluster_with_vms(3);
