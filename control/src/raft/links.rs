@@ -103,6 +103,9 @@ pub(super) struct Report {
     /// It lacks processor time, so it may answer late.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_starved: bool,
+    /// See [`Links::doubts`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) doubts: BTreeSet<NodeId>,
     /// Its links that are not good.
     pub(super) verdicts: BTreeMap<NodeId, Verdict>,
 }
@@ -295,12 +298,20 @@ impl Links {
             .collect()
     }
 
+    /// While this node is starved: the nodes that have not answered its last probe. It is slow to reach a verdict on them.
+    pub(super) fn doubts(&self) -> BTreeSet<NodeId> {
+        let links = self.links.iter();
+        links
+            .filter_map(|(node, link)| (self.is_starved && link.unanswered.is_some()).then_some(*node))
+            .collect()
+    }
+
     fn fresh(&self) -> Duration {
         FRESH * self.scale()
     }
 
     /// The verdicts of the other nodes whose reports are recent. A starved node is slow to notice that another has died, so it is taken to
-    /// share this node's verdicts on those that are not heard.
+    /// share this node's verdicts on those that neither of the two hears.
     fn reports(&self, now: Instant) -> impl Iterator<Item = (NodeId, Cow<'_, BTreeMap<NodeId, Verdict>>)> {
         let recent = move |link: &Link| {
             (link.report.as_ref()).is_some_and(|(_, at)| now.duration_since(*at) < self.fresh())
@@ -311,8 +322,12 @@ impl Links {
             .filter_map(move |(node, link)| {
                 let (report, _) = link.report.as_ref()?;
                 let mut verdicts = Cow::Borrowed(&report.verdicts);
-                if report.is_starved {
-                    let unheard = self.links.iter().filter(|(_, link)| !recent(link));
+                if !report.doubts.is_empty() {
+                    let doubted = report
+                        .doubts
+                        .iter()
+                        .filter_map(|node| self.links.get_key_value(node));
+                    let unheard = doubted.filter(|(_, link)| !recent(link));
                     verdicts
                         .to_mut()
                         .extend(unheard.filter_map(|(node, link)| Some((*node, link.verdict?.0))));

@@ -285,6 +285,7 @@ impl Core {
             incarnation: self.me.incarnation,
             is_able,
             is_starved: links.is_starved,
+            doubts: links.doubts(),
             verdicts: links.verdicts(),
         }
     }

@@ -69,6 +69,7 @@ impl Net {
                             incarnation: self.incarnations[&sender],
                             is_able: self.unable != Some(sender),
                             is_starved: self.nodes[&sender].is_starved,
+                            doubts: self.nodes[&sender].doubts(),
                             verdicts: self.nodes[&sender].verdicts(),
                         };
                         self.nodes.get_mut(&receiver).unwrap().heard(sender, report, now);
@@ -347,6 +348,24 @@ fn a_starved_node_does_not_make_a_dead_one_look_alive() {
         assert!(!leader.steps_back(&net.voters, net.now));
         assert!(net.findings().iter().all(|(from, ..)| *from != 1));
     }
+}
+
+#[test]
+fn a_starved_node_does_not_make_one_that_it_reaches_look_dead() {
+    let mut net = Net::new(3, 1);
+    net.nodes.get_mut(&NodeId(2)).unwrap().is_starved = true;
+    net.heal(2);
+    for _ in 0..60 {
+        net.run(1, &|from, to, _| {
+            if from != 2 && to != 2 {
+                Outcome::Silent
+            } else {
+                QUICK
+            }
+        });
+        assert!(!net.shuns(1, 3));
+    }
+    assert_eq!(net.findings(), [(1, 3, Trouble::Silent), (3, 1, Trouble::Silent)]);
 }
 
 #[test]
