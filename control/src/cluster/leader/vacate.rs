@@ -4,8 +4,8 @@
 use unibody_client::vm_host::LACKS_MEMORY;
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
-    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId, State, Vm,
-    VmMove,
+    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId,
+    PAUSE_MAX_MS, State, Vm, VmMove,
 };
 
 use super::fit::VmPlacer;
@@ -41,25 +41,30 @@ pub(super) fn next(
         .find_map(|(name, vm)| step(state, placer, name, vm, now))
 }
 
-/// Whether a VM stays although its moves fail. One that was refused for want of memory might not start elsewhere either.
-fn must_stay(state: &State, node: NodeId, failed: Option<&VmMove>) -> bool {
-    let lacks_memory =
-        |last: &VmMove| matches!(&last.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY));
-    state.nodes[&node].live_only || failed.is_some_and(lacks_memory)
+fn lacked_memory(failed: &VmMove) -> bool {
+    matches!(&failed.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY))
 }
 
-/// Whether a VM has used up its attempts with this failed move, and stays.
+/// The attempts that a VM has used up with this failed move. Its limit on the pause tells those before it. A refusal for want of
+/// memory does not count: the VM might not start elsewhere either.
+fn attempts_used(failed: &VmMove) -> u32 {
+    let before = (failed.order.pause_max_ms / PAUSE_MAX_MS).checked_ilog2();
+    before.unwrap_or(0) + u32::from(!lacked_memory(failed))
+}
+
+/// Whether a VM stays for the time being after this failed move.
 pub(crate) fn is_unmovable(state: &State, failed: &VmMove) -> bool {
-    failed.repeats + 1 >= ATTEMPTS && must_stay(state, failed.from, Some(failed))
+    failed.repeats + 1 >= ATTEMPTS && (state.nodes[&failed.from].live_only || lacked_memory(failed))
 }
 
 fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {
-    let failed = vm.failed_to_vacate(now);
-    let stays = must_stay(state, vm.node?, failed);
-    let attempts = failed.map_or(0, |last| last.repeats + 1);
-    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || stays) {
-        let pause = RETRY_S[attempts.clamp(1, ATTEMPTS) as usize - 1];
-        if failed.is_some_and(|last| now.abs_diff(last.order.at) < pause) || state.running_drill().is_some() {
+    let (failed, is_live_only) = (vm.failed_to_vacate(now), state.nodes[&vm.node?].live_only);
+    let attempts = failed.map_or(0, attempts_used);
+    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || is_live_only) {
+        let pause = |last: &VmMove| RETRY_S[last.repeats.min(ATTEMPTS - 1) as usize];
+        if failed.is_some_and(|last| now.abs_diff(last.order.at) < pause(last))
+            || state.running_drill().is_some()
+        {
             return None;
         }
         if let Some(to) = placer.reserve_target(name, vm) {
@@ -77,7 +82,7 @@ fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64)
         }
     }
     // A new definition may need less memory than the running guest has.
-    (!stays && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
+    (!is_live_only && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
         name: name.to_owned(),
         epoch: vm.epoch,
     })

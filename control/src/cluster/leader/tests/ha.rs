@@ -321,6 +321,12 @@ fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
         &state,
         vm.last_move.as_ref().unwrap()
     ));
+    // Once there is memory, it has all its attempts.
+    let attempts = (400..2000).filter(|second| {
+        settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
+        state.apply(&keep(&state, "fenced")).is_ok()
+    });
+    assert_eq!((attempts.count(), state.vms["fenced"].leaves), (3, true));
 }
 
 #[test]
