@@ -14,17 +14,26 @@ use super::{Host, lock};
 const RESERVE: u64 = 256 << 20;
 /// For so long a new guest counts with all its memory, since it has not yet shown what it takes.
 const BOOT: Duration = Duration::from_secs(60);
-/// For so long after it was told to stop, a guest needs only what it held to run again.
+/// The same for a guest that is copied. The end of the copy releases it earlier.
+const COPY: Duration = Duration::from_secs(24 * 3600);
+/// For so long after it was told to stop, a guest may run again without a check of the memory that it had.
 const RESTART: Duration = Duration::from_secs(600);
 const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-/// What the kernel's figure for the available memory does not show. Each VM has a number of bytes, and the time at which that expires.
+/// What the kernel's figure for the available memory does not show. Each entry has the time at which it expires.
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// What new guests may come to hold.
+    /// The bytes that new guests, and those that are copied, may come to hold.
     booting: BTreeMap<String, (u64, Instant)>,
-    /// What guests that are being restarted did not hold.
-    unused: BTreeMap<String, (u64, Instant)>,
+    /// Guests that are being restarted.
+    restarting: BTreeMap<String, (Before, Instant)>,
+}
+
+/// The bytes that a guest had before its restart.
+#[derive(Clone, Copy, Default)]
+struct Before {
+    memory: u64,
+    held: u64,
 }
 
 impl Ledger {
@@ -58,10 +67,12 @@ impl Ledger {
         })
     }
 
-    /// What a guest with so much memory needs to start.
-    fn need(&mut self, name: &str, memory: u64, now: Instant) -> u64 {
-        self.unused.retain(|_, (_, until)| now < *until);
-        memory.saturating_sub(self.unused.get(name).map_or(0, |(bytes, _)| *bytes))
+    /// For the start of a guest with so much memory: the bytes that must be available, and those that it may soon hold.
+    fn need(&mut self, name: &str, memory: u64, now: Instant) -> (u64, u64) {
+        self.restarting.retain(|_, (_, until)| now < *until);
+        let before = self.restarting.get(name).map(|entry| entry.0).unwrap_or_default();
+        let gained = memory.saturating_sub(before.memory);
+        (gained, memory.min(before.held + gained))
     }
 }
 
@@ -75,12 +86,12 @@ impl Host {
         ledger.check(name, bytes, available, |other| self.held(other), Instant::now())
     }
 
-    /// What a guest needs to start, if the machine can spare that.
+    /// What a guest may hold soon after its start, unless the machine lacks the memory.
     fn checked_need(&self, ledger: &mut Ledger, spec: &VmSpec) -> Result<u64, String> {
-        let bytes = ledger.need(&spec.name, spec.memory.0, Instant::now());
+        let (bytes, most) = ledger.need(&spec.name, spec.memory.0, Instant::now());
         let checked = self.check_memory(ledger, &spec.name, bytes);
         checked
-            .map(|()| bytes)
+            .map(|()| most)
             .map_err(|why| format!("{why}: stop or move other VMs"))
     }
 
@@ -89,7 +100,7 @@ impl Host {
         self.checked_need(&mut lock(&self.memory), spec).map(drop)
     }
 
-    /// The same for a guest that does start or arrive.
+    /// The same for a guest that does start.
     pub(super) fn admit(&self, spec: &VmSpec) -> Result<(), String> {
         let mut ledger = lock(&self.memory);
         let bytes = self.checked_need(&mut ledger, spec)?;
@@ -108,14 +119,22 @@ impl Host {
         })
     }
 
-    /// Call this before a guest is stopped to run here again. A reboot must not leave it off for memory that it has never used.
+    /// Counts a guest with all its memory until the result is dropped. Meanwhile it is copied from or to this machine.
+    pub(super) fn book_copy<'a>(&'a self, spec: &'a VmSpec) -> Booking<'a> {
+        let entry = (spec.memory.0, Instant::now() + COPY);
+        lock(&self.memory).booting.insert(spec.name.clone(), entry);
+        Booking(self, &spec.name)
+    }
+
+    /// Call this before a guest is stopped to run here again. A reboot must not leave it off for want of memory.
     pub(super) fn will_restart(&self, name: &str) {
-        let unused = self
-            .spec(name)
-            .map_or(0, |spec| spec.memory.0.saturating_sub(self.held(name)));
+        let before = Before {
+            memory: self.spec(name).map_or(0, |spec| spec.memory.0),
+            held: self.held(name),
+        };
         lock(&self.memory)
-            .unused
-            .insert(name.to_owned(), (unused, Instant::now() + RESTART));
+            .restarting
+            .insert(name.to_owned(), (before, Instant::now() + RESTART));
     }
 
     /// Frees what was admitted for a guest whose start has failed. A reboot keeps its claim for the next attempt.
@@ -127,7 +146,16 @@ impl Host {
     pub(super) fn release_memory(&self, name: &str) {
         let mut ledger = lock(&self.memory);
         ledger.booting.remove(name);
-        ledger.unused.remove(name);
+        ledger.restarting.remove(name);
+    }
+}
+
+/// See [`Host::book_copy`].
+pub(super) struct Booking<'a>(&'a Host, &'a str);
+
+impl Drop for Booking<'_> {
+    fn drop(&mut self) {
+        self.0.release_memory(self.1);
     }
 }
 
@@ -156,11 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_needs_what_the_guest_held_and_what_it_gains() {
+    fn a_reboot_needs_only_what_the_guest_gains() {
         let (mut ledger, now) = (Ledger::default(), Instant::now());
-        ledger.unused.insert("a".into(), (14 * GIB, now + RESTART));
-        let needs = [(16, now), (20, now), (16, now + RESTART)]
-            .map(|(memory, at)| ledger.need("a", memory * GIB, at) / GIB);
-        assert_eq!(needs, [2, 6, 16]);
+        let before = Before { memory: 16, held: 2 };
+        ledger.restarting.insert("a".into(), (before, now + RESTART));
+        let needs = [(16, now), (20, now), (1, now), (16, now + RESTART)]
+            .map(|(memory, at)| ledger.need("a", memory, at));
+        assert_eq!(needs, [(0, 2), (4, 6), (0, 1), (16, 16)]);
+        assert_eq!(ledger.check("a", 0, 0, |_| 0, now), Ok(()));
     }
 }

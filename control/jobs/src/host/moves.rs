@@ -92,6 +92,8 @@ impl VmMover for Host {
         may_slow: bool,
         progress: &Progress,
     ) -> Result<(), String> {
+        let spec = self.spec(name)?;
+        let _booking = self.book_copy(&spec);
         let copying = Copying {
             may_slow,
             left: &progress.left,
@@ -122,6 +124,7 @@ impl VmMover for Host {
         remove(&self.root.uefi_variables(name))?;
         remove(&self.notices_file(name))?;
         self.admit(&vm.spec)?;
+        let _booking = self.book_copy(&vm.spec);
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
                 self.enter_scope(&vm.spec, pid)
@@ -133,8 +136,6 @@ impl VmMover for Host {
             Run::Moved(run),
             load,
         );
-        // It now holds all its memory, or none.
-        self.release_memory(name);
         loaded.map_err(|error| chain(&*error))
     }
 
