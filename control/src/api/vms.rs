@@ -175,6 +175,12 @@ pub(super) async fn define_vm(
     let state = &*view.state;
     check_names(state, &needs)?;
     check_rights(&api, state, &who, &needs, &definition)?;
+    let has_own_tap = needs.nics.iter().any(|nic| matches!(nic.link, NicLink::Tap(_)));
+    if has_own_tap && state.vms.get(&name).is_some_and(|vm| vm.limit.network != 0) {
+        return Err(conflict(format!(
+            "the limit on the network cannot apply to a tap that the cluster does not manage: first run `unibody vm limit {name} --network 0`"
+        )));
+    }
     let replaces = match (replaces(state, &name, &request)?, state.vms.get(&name)) {
         // The rights were checked against this definition, so no other may be replaced.
         (Replaces::Any, present) if who.role < Role::Admin => present.map_or(Replaces::Nothing, |vm| {

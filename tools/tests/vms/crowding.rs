@@ -81,6 +81,20 @@ fn idle_vms_cost_their_node_no_thread_no_core_and_no_question() {
 }
 
 #[test]
+fn a_vm_with_a_limit_on_the_network_gets_no_tap_of_its_own() {
+    let cluster = Cluster::start(1, "1G");
+    cluster.run(1, &words("volume create a --size 16M --mirror 1"));
+    let file = cluster.definition("a", "32M");
+    cluster.run(1, &["vm", "define", &file]);
+    cluster.run(1, &words("vm limit a --network 10M"));
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text + "\n[[networks]]\ntap = 'own0'\n").unwrap();
+    cluster.refuses(1, &["vm", "define", &file], "vm limit a --network 0");
+    cluster.run(1, &words("vm limit a --network 0"));
+    cluster.run(1, &["vm", "define", &file]);
+}
+
+#[test]
 fn a_vm_needs_memory_that_is_really_there() {
     if !can_run(VmmKind::Qemu) {
         return;

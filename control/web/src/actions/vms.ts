@@ -114,11 +114,13 @@ export function vmActions(vm: Vm) {
       ],
       plan(v) {
         const [percent, mbit] = [Number(v.percent), Number(v.mbit)];
+        // The field shows a rounded rate, which must not replace the exact one.
+        const isSame = mbit === Math.ceil((vm.limit?.network ?? 0) / MBIT);
         return call<'VmLimitChange'>(
-          ['vm', 'limit', name, '--cpu', `${percent}%`, '--network', `${mbit}Mbit`],
+          ['vm', 'limit', name, '--cpu', `${percent}%`, flag('network', !isSame && `${mbit}Mbit`)],
           'POST',
           url`/v1/vms/${name}/limit`,
-          { cpu_percent: percent, network: mbit * MBIT },
+          { cpu_percent: percent, network: isSame ? undefined : mbit * MBIT },
         );
       },
     },
