@@ -21,7 +21,7 @@ pub use mover::{Progress, VmMover};
 
 /// Part of every error with which a machine refuses a guest for want of real memory. The leader looks for it in the reason of
 /// a failed move, which may come from another version.
-pub const LACKS_MEMORY: &str = "of memory, and the machine has only";
+pub const LACKS_MEMORY: &str = "of memory, more than the machine can spare";
 
 /// The resources that the definition of a VM asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -58,13 +58,10 @@ impl Ledger {
                 .map(|(other, (most, _))| most.saturating_sub(held(other)))
                 .sum(),
         );
-        (bytes <= spare).then_some(()).ok_or_else(|| {
-            format!(
-                "the guest would take {} {LACKS_MEMORY} {} to spare",
-                size(bytes),
-                size(spare)
-            )
-        })
+        // The text has no figure that changes all the time, since it is reported again whenever it changes.
+        (bytes <= spare)
+            .then_some(())
+            .ok_or_else(|| format!("the guest would take {} {LACKS_MEMORY}", size(bytes)))
     }
 
     /// For the start of a guest with so much memory: the bytes that must be available, and those that it may soon hold.
@@ -115,7 +112,7 @@ impl Host {
         let bytes = spec.memory.0.saturating_sub(self.held(&spec.name));
         let checked = self.check_memory(&mut lock(&self.memory), &spec.name, bytes);
         checked.map_err(|why| {
-            format!("during the copy {why} on its own node: stop a VM there, or first move smaller ones")
+            format!("on its own node, during the copy, {why}: stop a VM there, or first move smaller ones")
         })
     }
 
@@ -181,6 +178,12 @@ mod tests {
         assert!(!fits("b", GIB, now) && fits("b", 3 * GIB, now));
         assert!(fits("a", 0, now), "a guest does not stand in its own way");
         assert!(fits("b", 0, now + BOOT));
+        let [first, later] =
+            [GIB, 2 * GIB].map(|available| ledger.check("b", 4 * GIB, available, |_| 0, now));
+        assert!(
+            first.is_err() && first == later,
+            "the reason should not change with each look"
+        );
     }
 
     #[test]
