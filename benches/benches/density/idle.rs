@@ -51,14 +51,18 @@ pub(crate) fn nodes(bench: &Bench) {
         threads(site.cluster.process(2).pid()),
     );
     site.create_vms(count, "live");
+    site.start_vms(count.div_ceil(4), Some(2));
+    // Pools end their spare threads.
+    std::thread::sleep(Duration::from_secs(bench.size(15, 0)));
+    let with_some = threads(pid);
     site.start_vms(count, Some(2));
     spread(
         &format!("an idle node with {count} VMs, % of a core"),
         percent(bench, &site, &[2]),
     );
     row(
-        "its threads, without and with them",
-        format!("{without}, {}", threads(pid)),
+        "its threads with none, a quarter and all of them",
+        format!("{without}, {with_some}, {}", threads(pid)),
     );
     let woken = || {
         (0..count)
