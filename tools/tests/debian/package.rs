@@ -197,6 +197,7 @@ fn check_limit(machine: &mut Machine) {
 /// First a program takes all memory. Then the kernel has to choose among the node and the VMMs, of which the node is the largest.
 fn run_out_of_memory(machine: &mut Machine) {
     let node = machine.run(NODE);
+    machine.run(": >saves.log; : >deaf.log");
     // In a scope, because systemd would stop the service of these commands.
     machine.run("! systemd-run --scope tail /dev/zero; echo f >/proc/sysrq-trigger");
     let killed =
@@ -208,11 +209,9 @@ fn run_out_of_memory(machine: &mut Machine) {
             TIMEOUT,
         )
     });
-    retry(|| {
-        machine
-            .0
-            .must("grep verified /srv/saves.log /srv/deaf.log", TIMEOUT)
-    });
+    // The kernel may have chosen either. `deaf` writes at each boot.
+    let again = "grep -H verified /srv/saves.log || grep -H wrote /srv/deaf.log";
+    println!("{}", retry(|| machine.0.must(again, TIMEOUT)));
     assert_eq!(machine.run(NODE), node);
     machine.run(": >saves.log");
 }
