@@ -22,6 +22,9 @@ pub use mover::{Progress, VmMover};
 /// Part of every error with which a machine refuses a guest for want of real memory. The leader looks for it in the reason of
 /// a failed move, which may come from another version.
 pub const LACKS_MEMORY: &str = "of memory, more than the machine can spare";
+/// Why a guest whose queues older releases refuse is not migrated.
+pub const NEEDS_UPGRADE: &str =
+    "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first";
 
 /// The resources that the definition of a VM asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

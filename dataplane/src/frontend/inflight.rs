@@ -120,6 +120,11 @@ impl Region {
         self.resumed
     }
 
+    /// Whether a queue of this size has its log in the annex.
+    pub(crate) fn needs_annex(&self, size: u16) -> bool {
+        size > self.size
+    }
+
     /// The guest does not flush.
     pub(crate) fn write_through(&self) -> bool {
         self.u8_at(self.trailer() + 32).load(Ordering::Acquire) != 0

@@ -1,7 +1,7 @@
 //! Takes VMs off nodes that are drained or in maintenance, one at a time and the smallest first. A VM is moved alive, and
-//! shut down only if that keeps failing for another reason than a lack of memory.
+//! shut down only if that keeps failing for a reason that a new start would not have.
 
-use unibody_client::vm_host::LACKS_MEMORY;
+use unibody_client::vm_host::{LACKS_MEMORY, NEEDS_UPGRADE};
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
     Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId,
@@ -41,20 +41,20 @@ pub(super) fn next(
         .find_map(|(name, vm)| step(state, placer, name, vm, now))
 }
 
-fn lacked_memory(failed: &VmMove) -> bool {
-    matches!(&failed.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY))
+/// Whether the reason for which a move was refused may also keep the VM from starting on another node.
+fn might_not_start(failed: &VmMove) -> bool {
+    matches!(&failed.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY) || why.contains(NEEDS_UPGRADE))
 }
 
-/// The attempts that a VM has used up with this failed move. Its limit on the pause tells those before it. A refusal for want of
-/// memory does not count: the VM might not start elsewhere either.
+/// The attempts that a VM has used up with this failed move. Its limit on the pause tells those before it.
 fn attempts_used(failed: &VmMove) -> u32 {
     let before = (failed.order.pause_max_ms / PAUSE_MAX_MS).checked_ilog2();
-    before.unwrap_or(0) + u32::from(!lacked_memory(failed))
+    before.unwrap_or(0) + u32::from(!might_not_start(failed))
 }
 
 /// Whether a VM stays for the time being after this failed move.
 pub(crate) fn is_unmovable(state: &State, failed: &VmMove) -> bool {
-    failed.repeats + 1 >= ATTEMPTS && (state.nodes[&failed.from].live_only || lacked_memory(failed))
+    failed.repeats + 1 >= ATTEMPTS && (state.nodes[&failed.from].live_only || might_not_start(failed))
 }
 
 fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {

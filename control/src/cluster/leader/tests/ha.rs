@@ -302,6 +302,15 @@ fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_onl
 
 #[test]
 fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
+    stays_after_refusals(unibody_client::vm_host::LACKS_MEMORY);
+}
+
+#[test]
+fn a_vm_that_older_nodes_cannot_serve_is_not_shut_down() {
+    stays_after_refusals(unibody_client::vm_host::NEEDS_UPGRADE);
+}
+
+fn stays_after_refusals(reason: &str) {
     let (mut state, node) = (cluster_with_vms(3), FIRST);
     state.apply_all(["isolated", "pinned"].map(|name| run_vm(name, false, None)));
     state.apply_all([Command::Maintenance { node, on: true }]);
@@ -310,7 +319,7 @@ fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
             settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
             let mut refusal = keep(&state, "fenced");
             if let Command::Migration(MigrationCommand::Keep { why, .. }) = &mut refusal {
-                *why = format!("node n2: 4 GiB {} 1 GiB", unibody_client::vm_host::LACKS_MEMORY);
+                *why = format!("node n2: 4 GiB {reason} 1 GiB");
             }
             state.apply(&refusal).is_ok()
         })
@@ -321,7 +330,7 @@ fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
         &state,
         vm.last_move.as_ref().unwrap()
     ));
-    // Once there is memory, it has all its attempts.
+    // Once that reason is gone, it has all its attempts.
     let attempts = (400..2000).filter(|second| {
         settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
         state.apply(&keep(&state, "fenced")).is_ok()

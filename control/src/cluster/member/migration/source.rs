@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use unibody_client::moves::MoveProgress;
 use unibody_client::text::size;
-use unibody_client::vm_host::{NicLink, Progress, not_served};
+use unibody_client::vm_host::{NEEDS_UPGRADE, NicLink, Progress, not_served};
 use unibody_dataplane::frontend::Handle;
-use unibody_state::{Command, MigrationCommand, MoveCause, Verdict, VmMove};
+use unibody_state::{Command, FORMAT_WITH_FILTERS, MigrationCommand, MoveCause, Verdict, VmMove};
 
 use super::link::{FRAME_MAX, Link, Word, within};
 use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
@@ -127,6 +127,10 @@ impl<'a> Source<'a> {
             ));
         }
         let handles = available(context, needs.volumes.clone())?;
+        // The target would refuse the queues only after the switch.
+        if view.state.format < FORMAT_WITH_FILTERS && handles.iter().any(|(handle, _)| handle.needs_annex()) {
+            return Err(NEEDS_UPGRADE.into());
+        }
         let link = |link| match link {
             NicLink::Network(name) => unibody_state::Link::Network(name),
             NicLink::Tap(name) => unibody_state::Link::Tap(name),

@@ -94,6 +94,12 @@ impl Session {
         self.vrings.iter().any(|vring| vring.running)
     }
 
+    /// Whether a queue is larger than the front end has said for the in-flight log.
+    pub(crate) fn needs_annex(&self) -> bool {
+        let log = self.log.as_ref();
+        log.is_some_and(|log| self.vrings.iter().any(|vring| log.needs_annex(vring.size)))
+    }
+
     /// Whether a queue is on its way back.
     pub(crate) fn awaits_queue(&self) -> bool {
         self.vrings.iter().any(|vring| vring.at == Place::Returning)
