@@ -171,7 +171,7 @@ impl Host {
         if self.services.is_starting(name) || self.is_moving(name) || self.pid(name) != pid {
             return None;
         }
-        self.will_restart(name);
+        self.will_restart(name, Duration::ZERO);
         let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
         let text = match is_killed {
             true => format!("{lost}; it is restarted"),

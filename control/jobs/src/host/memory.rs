@@ -16,7 +16,7 @@ const RESERVE: u64 = 256 << 20;
 const BOOT: Duration = Duration::from_secs(60);
 /// The same for a guest that is copied. The end of the copy releases it earlier.
 const COPY: Duration = Duration::from_secs(24 * 3600);
-/// For so long after it was told to stop, a guest may run again without a check of the memory that it had.
+/// For so long after the timeout of its shutdown, a guest may run again without a check of the memory that it had.
 const RESTART: Duration = Duration::from_secs(600);
 const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
@@ -62,6 +62,20 @@ impl Ledger {
         (bytes <= spare)
             .then_some(())
             .ok_or_else(|| format!("the guest would take {} {LACKS_MEMORY}", size(bytes)))
+    }
+
+    fn will_restart(&mut self, name: &str, before: Before, timeout: Duration, now: Instant) {
+        self.restarting
+            .insert(name.to_owned(), (before, now + timeout + RESTART));
+    }
+
+    /// A start that has failed frees its memory, and keeps the claim of a reboot. One that has succeeded uses that claim up.
+    fn start_ended(&mut self, name: &str, has_succeeded: bool) {
+        if has_succeeded {
+            self.restarting.remove(name);
+        } else {
+            self.booting.remove(name);
+        }
     }
 
     /// For the start of a guest with so much memory: the bytes that must be available, and those that it may soon hold.
@@ -124,19 +138,17 @@ impl Host {
     }
 
     /// Call this before a guest is stopped to run here again. A reboot must not leave it off for want of memory.
-    pub(super) fn will_restart(&self, name: &str) {
+    pub(super) fn will_restart(&self, name: &str, timeout: Duration) {
         let before = Before {
             memory: self.spec(name).map_or(0, |spec| spec.memory.0),
             held: self.held(name),
         };
-        lock(&self.memory)
-            .restarting
-            .insert(name.to_owned(), (before, Instant::now() + RESTART));
+        lock(&self.memory).will_restart(name, before, timeout, Instant::now());
     }
 
-    /// Frees what was admitted for a guest whose start has failed. A reboot keeps its claim for the next attempt.
-    pub(super) fn has_not_booted(&self, name: &str) {
-        lock(&self.memory).booting.remove(name);
+    /// Call this after the start of a guest that was admitted.
+    pub(super) fn start_ended(&self, name: &str, has_succeeded: bool) {
+        lock(&self.memory).start_ended(name, has_succeeded);
     }
 
     /// Forgets a guest that has been stopped for good, or has left.
@@ -187,10 +199,21 @@ mod tests {
     }
 
     #[test]
+    fn the_claim_of_a_reboot_outlasts_a_slow_shutdown_and_counts_for_one_start() {
+        let (mut ledger, now, timeout) = (Ledger::default(), Instant::now(), 2 * RESTART);
+        ledger.will_restart("a", Before { memory: 16, held: 2 }, timeout, now);
+        let needs = [false, true].map(|has_succeeded| {
+            ledger.start_ended("a", has_succeeded);
+            ledger.need("a", 16, now + timeout).0
+        });
+        assert_eq!(needs, [0, 16]);
+    }
+
+    #[test]
     fn a_reboot_needs_only_what_the_guest_gains() {
         let (mut ledger, now) = (Ledger::default(), Instant::now());
         let before = Before { memory: 16, held: 2 };
-        ledger.restarting.insert("a".into(), (before, now + RESTART));
+        ledger.will_restart("a", before, Duration::ZERO, now);
         let needs = [(16, now), (20, now), (1, now), (16, now + RESTART)]
             .map(|(memory, at)| ledger.need("a", memory, at));
         assert_eq!(needs, [(0, 2), (4, 6), (0, 1), (16, 16)]);

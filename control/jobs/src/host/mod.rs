@@ -339,10 +339,11 @@ impl VmHost for Host {
         let run = Run::New(variables::new_run(
             spec.boot.variables.as_deref().map_or(0, instance),
         ));
-        self.services
-            .start(&spec, |volume| socket_of(volumes, volume), run, start)
-            .inspect_err(|_| self.has_not_booted(&spec.name))
-            .map_err(|error| chain(&*error))
+        let started = self
+            .services
+            .start(&spec, |volume| socket_of(volumes, volume), run, start);
+        self.start_ended(&spec.name, started.is_ok());
+        started.map_err(|error| chain(&*error))
     }
 
     fn stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), String> {
@@ -404,8 +405,8 @@ impl VmHost for Host {
             };
         };
         let patience = Timeout::cancellable(act.guest_timeout(), off);
-        if matches!(act, VmAct::Kill | VmAct::Stop { .. }) {
-            self.will_restart(name);
+        if matches!(act, VmAct::Stop { .. }) {
+            self.will_restart(name, act.guest_timeout());
         }
         let done = match act {
             VmAct::Status => {

@@ -94,6 +94,8 @@ impl VmMover for Host {
     ) -> Result<(), String> {
         let spec = self.spec(name)?;
         let _booking = self.book_copy(&spec);
+        // Another guest may have started since `inspect`.
+        self.check_copy(&spec)?;
         let copying = Copying {
             may_slow,
             left: &progress.left,
