@@ -81,8 +81,9 @@ fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64)
                 }));
         }
     }
+    let stays = is_live_only || !vm.stranded && failed.is_some_and(might_not_start);
     // A new definition may need less memory than the running guest has.
-    (!is_live_only && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
+    (!stays && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
         name: name.to_owned(),
         epoch: vm.epoch,
     })

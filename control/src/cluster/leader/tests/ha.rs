@@ -330,6 +330,12 @@ fn stays_after_refusals(reason: &str) {
         &state,
         vm.last_move.as_ref().unwrap()
     ));
+    // Only its definition fits elsewhere, and not the guest that runs.
+    let mut edited = state.clone();
+    Arc::make_mut(edited.vms.get_mut("fenced").unwrap()).held = 1 << 50;
+    settle_at(&mut edited, 0, NOW + 625, |_| Some(Lacks::default()));
+    let vm = &edited.vms["fenced"];
+    assert!(!vm.leaves && vm.moving().is_none());
     // Once that reason is gone, it has all its attempts.
     let attempts = (400..2000).filter(|second| {
         settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
