@@ -85,10 +85,13 @@ fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) 
         .iter()
         .flat_map(|(name, record)| record.taps.iter().map(move |tap| (name, &record.taps, tap)))
     {
+        let vm = state.vms.get(name);
         let Some(network) = tap.network.as_ref().and_then(|name| state.networks.get(name)) else {
+            if vm.is_some_and(|vm| vm.limit.network != 0) {
+                notices.insert(format!("VM {name} runs with a tap to which its limit on the network does not apply: reboot it with a network of the cluster"));
+            }
             continue;
         };
-        let vm = state.vms.get(name);
         let filter = vm.and_then(|vm| nic_of(vm, taps, tap)).map(|nic| &nic.filter);
         let addresses = filter.map_or(&[][..], |filter| &filter.addresses);
         let bound = match (tap.guest, tap.mac()) {
@@ -235,4 +238,38 @@ fn allow_list(list: &[Allow]) -> String {
         }
     }
     text + "drop\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use unibody_state::fixtures::define_vm;
+    use unibody_state::{Command, FORMAT, VmLimit};
+
+    use super::*;
+
+    #[test]
+    fn a_running_tap_that_escapes_the_limit_is_reported() {
+        let mut state = State::default();
+        state.apply_all([
+            Command::UseFormat { format: FORMAT },
+            define_vm("a", &[], Default::default(), 0),
+        ]);
+        let records = json!({ "a": { "epoch": 1, "boot": "", "taps": [{ "name": "own0" }] } });
+        let records: Records = serde_json::from_value(records).unwrap();
+        let counts = [0, 1 << 20].map(|network| {
+            let limit = VmLimit {
+                cpu_percent: 0,
+                network,
+            };
+            state.apply_all([Command::LimitVm {
+                name: "a".into(),
+                limit,
+            }]);
+            let mut notices = BTreeSet::new();
+            table_body(&state, &records, &mut notices);
+            notices.len()
+        });
+        assert_eq!(counts, [0, 1]);
+    }
 }
