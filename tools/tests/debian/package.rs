@@ -194,24 +194,36 @@ fn check_limit(machine: &mut Machine) {
     }
 }
 
+/// Has the OOM killer end one more process, and checks the names of all its victims. Returns the kernel's lines about them.
+fn kill_for_memory(machine: &mut Machine, victims: &str) -> String {
+    let killed = "dmesg | grep -o 'Killed process [0-9]* (....'";
+    machine.run("echo f >/proc/sysrq-trigger");
+    let enough = format!("test $({killed} | wc -l) -ge {}", victims.split(' ').count());
+    retry(|| machine.0.must(&enough, TIMEOUT));
+    let names = machine.run(&format!("{killed} | cut -d '(' -f 2 | xargs"));
+    assert_eq!(names, victims, "{}", machine.run("dmesg | tail -n 100"));
+    machine.run(killed)
+}
+
 /// First a program takes all memory. Then the kernel has to choose among the node and the VMMs, of which the node is the largest.
+/// It may choose either VMM, so the other one is its next victim.
 fn run_out_of_memory(machine: &mut Machine) {
-    let node = machine.run(NODE);
+    let (node, vmms) = (machine.run(NODE), machine.run(VMMS));
     machine.run(": >saves.log; : >deaf.log");
     // In a scope, because systemd would stop the service of these commands.
-    machine.run("! systemd-run --scope tail /dev/zero; echo f >/proc/sysrq-trigger");
-    let killed =
-        "dmesg | grep -o 'Killed process [0-9]* (....' | cut -d '(' -f 2 | xargs | grep -x 'tail qemu'";
-    retry(|| machine.0.must(killed, TIMEOUT));
+    machine.run("! systemd-run --scope tail /dev/zero");
+    let killed = kill_for_memory(machine, "tail qemu");
+    let spared = vmms.lines().find(|pid| !killed.contains(&format!(" {pid} ")));
+    machine.run(&format!("echo 1000 >/proc/{}/oom_score_adj", spared.unwrap()));
+    kill_for_memory(machine, "tail qemu qemu");
+    machine.wait_for("saves", "verified");
+    machine.wait_for("deaf", "wrote");
     retry(|| {
         machine.0.must(
             "grep -c . /sys/fs/cgroup/machine.slice/*.scope/cgroup.procs | grep -c :1 | grep 2",
             TIMEOUT,
         )
     });
-    // The kernel may have chosen either. `deaf` writes at each boot.
-    let again = "grep -H verified /srv/saves.log || grep -H wrote /srv/deaf.log";
-    println!("{}", retry(|| machine.0.must(again, TIMEOUT)));
     assert_eq!(machine.run(NODE), node);
     machine.run(": >saves.log");
 }
