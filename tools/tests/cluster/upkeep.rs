@@ -13,7 +13,7 @@ fn merges_backups_and_discards_cost_little_and_free_all_space() {
     // Below 12, but Raft and polls count too, and send more on a slow machine.
     assert!(counts.merge.sent_kib <= 16.0);
     assert!(counts.merge.flushes <= 0.1);
-    // About 0.2. Timers start some of these flushes, so a slow machine has more.
-    assert!(counts.discard.flushes <= 0.5);
+    // About 0.2, but each tick may add one. So the tight limit is in simulated time, in `tests/tests/sim/upkeep.rs`.
+    assert!(counts.discard.flushes < 2.0, "regions should share their flushes");
     assert_eq!(counts.discard_unwritten.flushes, 0.0);
 }
