@@ -86,12 +86,10 @@ fn run_until(mut command: Command, step: &str) -> Child {
         .spawn()
         .unwrap();
     let lines = BufReader::new(child.stderr.take().unwrap()).lines();
-    assert!(
-        lines
-            .map(Result::unwrap)
-            .inspect(|line| eprintln!("{line}"))
-            .any(|line| line.contains(step))
-    );
+    let mut lines = lines.map(Result::unwrap).inspect(|line| eprintln!("{line}"));
+    assert!(lines.any(|line| line.contains(step)));
+    // Later steps must not meet a closed pipe.
+    std::thread::spawn(|| lines.count());
     child
 }
 
@@ -193,6 +191,30 @@ fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_
     wait_until_as_before(&cluster);
     stamps(&socket, "--verify-only", "2", "8M");
     cluster.end();
+}
+
+#[test]
+fn a_drill_is_ended_by_a_disk_that_fails_and_not_by_one_that_has_just_returned() {
+    let cluster = Cluster::start(3, "512M");
+    let disk = cluster.disk_id(3);
+    cluster.run(3, &["disk", "fail", &disk, "--force"]);
+    wait_until("the leader has a report without the disk", || {
+        cluster.run(1, &["events"]).contains("is out of service")
+    });
+    cluster.run(3, &["disk", "return", &disk]);
+    cluster.wait(1, "the disk is back", |status| {
+        each(&status["disks"]).all(|disk| disk["state"] == "online")
+    });
+    let running = run_until(
+        drill(&cluster, &["node", "--victim=n2", "--back=600", "--mirror=3"]),
+        "is noticed",
+    );
+    cluster.run(3, &["disk", "fail", &disk, "--force"]);
+    let text = String::from_utf8(running.wait_with_output().unwrap().stdout).unwrap();
+    assert!(
+        text.contains(&format!("interrupted: disk {disk} has failed too")),
+        "{text}"
+    );
 }
 
 #[test]

@@ -93,6 +93,7 @@ impl Session {
             _renewing,
         };
         if let Err(error) = session.attach() {
+            let error = session.why_ended().map_or(error, anyhow::Error::msg);
             session.end(Ok(()));
             return Err(error);
         }
@@ -431,11 +432,16 @@ impl Session {
         self.conclude()
     }
 
+    /// Why the cluster has ended the drill, if it has. Any request may then fail, because its volume is deleted.
+    fn why_ended(&self) -> Option<String> {
+        self.client.drill(&self.name).ok()?.ended
+    }
+
     /// Ends the drill in the cluster, and gives the verdict. `result`: why it has ended early, if it has.
     pub(super) fn end(mut self, result: Result<()>) -> Certificate {
         let name = self.name.clone();
-        let has_ended = |status: DrillStatus| status.ended.is_some();
-        let is_cut_short = self.load.is_some() || self.client.drill(&name).is_ok_and(has_ended);
+        let why = self.why_ended();
+        let is_cut_short = self.load.is_some() || why.is_some();
         let ended = self.client.end_drill(&name);
         self.stop_load().ok();
         if is_cut_short {
@@ -452,7 +458,9 @@ impl Session {
                 self.name
             ));
         }
-        self.certificate.interrupted = result.err().map(|error| format!("{error:#}"));
+        self.certificate.interrupted = result
+            .err()
+            .map(|error| why.unwrap_or_else(|| format!("{error:#}")));
         let ledger = self.ledger.take().expect("the load has ended");
         self.certificate.judge(&self.plan, &ledger);
         self.certificate

@@ -17,11 +17,13 @@ const CHUNKS_MAX: usize = 4096;
 pub(super) struct Watch(Option<((u32, u64), Instant)>);
 
 impl Watch {
-    /// Plans the next commands. `observed`: `None` while there is no recent report of the disks.
+    /// Plans the next commands. `observed`: `None` while there is no recent report of the disks. `asked_in`: the drill as it was
+    /// when that report was asked for.
     pub(super) fn plan(
         &mut self,
         state: &State,
         observed: Option<&ObservedState>,
+        asked_in: Option<&Drill>,
         now: Instant,
     ) -> Vec<Command> {
         let Some(drill) = state.drill.as_ref().filter(|drill| !drill.is_cleaned_up) else {
@@ -35,7 +37,7 @@ impl Watch {
         self.0 = Some((renewal, since));
         let silence = (now.duration_since(since) >= SILENCE)
             .then(|| format!("its program has not renewed it for {} s", SILENCE.as_secs()));
-        if let Some(why) = silence.or_else(|| trouble(state, drill, observed?)) {
+        if let Some(why) = silence.or_else(|| trouble(state, drill, observed?, asked_in)) {
             let name = drill.name.clone();
             return vec![Command::Drill(DrillCommand::End { name, why })];
         }
@@ -48,7 +50,17 @@ impl Watch {
 }
 
 /// What has failed beside the drill's disks, if anything. The cluster then needs all its copies.
-fn trouble(state: &State, drill: &Drill, observed: &ObservedState) -> Option<String> {
+fn trouble(
+    state: &State,
+    drill: &Drill,
+    observed: &ObservedState,
+    asked_in: Option<&Drill>,
+) -> Option<String> {
+    // A report is some seconds old. A disk that was away before the drill, or as its victim, may be back.
+    let has_failed = |disk| {
+        observed.missing.contains(disk)
+            && asked_in.is_some_and(|then| then.volume == drill.volume && !then.step.disks.contains(disk))
+    };
     let others = state
         .disks
         .iter()
@@ -59,7 +71,7 @@ fn trouble(state: &State, drill: &Drill, observed: &ObservedState) -> Option<Str
             // Only the drill's own volume can afford to wait and see.
             Some(NodeHealth::Suspect) if drill.others.is_empty() => {}
             Some(NodeHealth::Up) if record.out => return Some(format!("disk {disk} is being emptied")),
-            Some(NodeHealth::Up) if observed.missing.contains(disk) => {
+            Some(NodeHealth::Up) if has_failed(disk) => {
                 return Some(format!("disk {disk} has failed too"));
             }
             Some(NodeHealth::Up) => {}
@@ -152,7 +164,7 @@ mod tests {
     }
 
     fn settle(state: &mut State, watch: &mut Watch, observed: &ObservedState, now: Instant) {
-        while let [command] = &watch.plan(state, Some(observed), now)[..] {
+        while let [command] = &watch.plan(state, Some(observed), state.running_drill(), now)[..] {
             state.apply(command).unwrap();
         }
     }
@@ -205,6 +217,20 @@ mod tests {
         };
         settle(&mut state, &mut Watch::default(), &failed, Instant::now());
         assert_eq!(state.running_drill(), None);
+    }
+
+    #[test]
+    fn a_report_from_before_a_drill_or_its_victims_return_does_not_end_it() {
+        let (state, mut faulty) = (drilled(true), drilled(true));
+        faulty.apply(&fault(&DISKS[..1])).unwrap();
+        let other = state.drill.clone().map(|drill| Drill { volume: 99, ..drill });
+        let failed = ObservedState {
+            missing: [Disk(DISKS[0])].into(),
+            ..all_is_well()
+        };
+        let ends = [&None, &other, &faulty.drill, &state.drill]
+            .map(|then| trouble(&state, state.running_drill().unwrap(), &failed, then.as_ref()).is_some());
+        assert_eq!(ends, [false, false, false, true]);
     }
 
     #[test]

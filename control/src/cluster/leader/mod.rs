@@ -291,8 +291,11 @@ fn run_round(
     if report.is_none() {
         memory.missing_since.clear();
     }
+    let asked_in = report.as_ref().and_then(|report| report.drill.clone());
     let observed = report.map(|report| memory.observe(state, health, report, now, out_after));
-    let for_drill = memory.drill.plan(state, observed.as_ref(), now);
+    let for_drill = memory
+        .drill
+        .plan(state, observed.as_ref(), asked_in.as_ref(), now);
     count += for_drill.len();
     commands.extend(for_drill);
     if let Some(observed) = observed.filter(|_| count == 0) {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use unibody_client::status::NodeStatus;
 use unibody_dataplane::store::Position;
 use unibody_state::planner::balance::{self, DiskUsage};
-use unibody_state::{Disk, NodeId, OlderDisk, State};
+use unibody_state::{Disk, Drill, NodeId, OlderDisk, State};
 
 use super::fit::{Question, Survey};
 use super::slow::Speeds;
@@ -36,11 +36,14 @@ pub(crate) struct DiskReport {
     pub(crate) older: Vec<OlderDisk>,
     /// The volumes whose data should follow their owners.
     pub(crate) followers: BTreeSet<String>,
+    /// The drill that ran when the nodes were asked.
+    pub(crate) drill: Option<Drill>,
 }
 
 impl DiskReport {
     /// Replaces the report by new ones, from all nodes that answer.
     pub(crate) fn update(&mut self, state: &State, reported: &BTreeMap<NodeId, NodeStatus>) {
+        self.drill = state.running_drill().cloned();
         self.online.clear();
         self.missing.clear();
         self.failed.clear();
