@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use unibody_state::{BackupJob, BackupRepository, BackupSchedule, Schedule};
+use unibody_state::{BackupJob, BackupRepository, BackupRule, BackupSchedule, Retention, Timing};
 use utoipa::ToSchema;
 
 /// How long a scheduled run may take to end when its node asks for that.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
-/// What a scheduled run prints if it has forgotten backups, but could not prune beside another program.
+/// Says that a scheduled run could not prune beside another program. A process prints it, and a task's result has it as a key.
 pub const UNPRUNED: &str = "unpruned";
 
 /// A run of a schedule that the leader gives to a node.
@@ -37,6 +37,8 @@ pub enum BackupRequest {
     Disconnect(String),
     /// Set a schedule.
     Schedule(NewBackupSchedule),
+    /// Set the rule for all VMs.
+    Rule(BackupRule),
 }
 
 /// A schedule to set.
@@ -45,8 +47,11 @@ pub enum BackupRequest {
 pub struct NewBackupSchedule {
     /// What it backs up.
     pub job: BackupJob,
-    /// How many backups it keeps. All zeros end the schedule.
-    pub keep: Schedule,
+    /// Which backups it keeps. All zeros end the schedule, and make a VM an exception to the repository's rule.
+    pub keep: Retention,
+    /// When it runs.
+    #[serde(default, skip_serializing_if = "Timing::is_empty")]
+    pub when: Timing,
 }
 
 /// The repositories and schedules, without secrets.
@@ -54,6 +59,9 @@ pub struct NewBackupSchedule {
 pub struct BackupSettings {
     /// The locations of the repositories.
     pub repositories: Vec<String>,
-    /// The schedules.
+    /// The schedules, including the inherited ones.
     pub schedules: Vec<BackupSchedule>,
+    /// The rules for all VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<BackupRule>,
 }

@@ -4,7 +4,7 @@
 //! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters` and `backlog`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
-//! * `room`: how much data the disks can still take
+//! * `room`: how much data the disks can still take; `calendar`: when a schedule of backups runs, and which it keeps
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `vm_host`: the interface through which a node runs and moves VMs
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
@@ -16,6 +16,7 @@ pub mod alerts;
 pub mod api;
 pub mod backlog;
 pub mod backups;
+pub mod calendar;
 pub mod child;
 mod cluster;
 pub mod connection;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use unibody_state::{BackupJob, BackupRepository, Schedule};
+use unibody_state::{BackupJob, BackupRepository, BackupRule, Retention, Schedule, Timing};
 
 use crate::api::{NewVolume, Resize};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
@@ -426,6 +426,7 @@ impl Target {
             BackupRequest::Connect(new) => client.put("/v1/backups/repositories", new),
             BackupRequest::Disconnect(location) => client.delete(&repository(location)),
             BackupRequest::Schedule(new) => client.put("/v1/backups/schedules", new),
+            BackupRequest::Rule(new) => client.put("/v1/backups/rules", new),
         }?;
         Ok(serde_json::from_value(answer)?)
     }
@@ -503,7 +504,12 @@ impl Target {
     }
 
     /// Sets a schedule of backups. All zeros end it.
-    pub fn schedule_backups(&self, job: BackupJob, keep: Schedule) -> Result<()> {
-        self.ask_about_backups(BackupRequest::Schedule(NewBackupSchedule { job, keep }))
+    pub fn schedule_backups(&self, job: BackupJob, keep: Retention, when: Timing) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Schedule(NewBackupSchedule { job, keep, when }))
+    }
+
+    /// Sets the schedule of backups for all VMs. All zeros end it.
+    pub fn set_backup_rule(&self, rule: BackupRule) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Rule(rule))
     }
 }

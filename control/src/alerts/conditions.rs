@@ -10,6 +10,7 @@ use unibody_state::{BackupSchedule, FULL_PERCENT, State};
 
 use crate::access::certificates;
 use crate::unprotected::some_of;
+use crate::volumes::backups::is_overdue;
 
 /// The kinds that alerts treat differently from others.
 pub(crate) const MAINTENANCE: &str = "node-maintenance";
@@ -405,7 +406,7 @@ pub(crate) fn backlog_warnings<'a>(volumes: impl Iterator<Item = &'a VolumeStatu
 }
 
 fn of_backups(state: &State, now: u64) -> Option<Condition> {
-    let is_behind = |schedule: &&BackupSchedule| schedule.has_failed() || schedule.is_overdue(now);
+    let is_behind = |schedule: &&BackupSchedule| schedule.has_failed() || is_overdue(schedule, now);
     let behind: Vec<_> = state.backups.schedules.iter().filter(is_behind).collect();
     let names: Vec<_> = behind.iter().map(|schedule| schedule.job.name.as_str()).collect();
     let why = behind

@@ -119,7 +119,7 @@ impl Alone {
                     Site::commit(&site, late).ok();
                 }
                 if processes.have_work() {
-                    processes.step(&site, false);
+                    processes.step(&site, None);
                 }
                 if are_possible {
                     chores.run(&site, crate::clock::now());

@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::Value;
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
-use unibody_state::BackupRepository;
+use unibody_state::{BackupRepository, BackupRule};
 
 use super::extract::{JsonBody, Path};
 use super::{Api, Done, Reply};
@@ -52,4 +52,10 @@ pub(super) async fn schedule_backups(
     JsonBody(schedule): JsonBody<NewBackupSchedule>,
 ) -> Done {
     done(api, BackupRequest::Schedule(schedule)).await
+}
+
+/// Sets or ends a repository's schedule for all present and future VMs. A VM's own schedule for the repository overrides it.
+#[utoipa::path(put, path = "/v1/backups/rules", request_body = BackupRule, responses((status = 204)))]
+pub(super) async fn set_backup_rule(State(api): State<Api>, JsonBody(rule): JsonBody<BackupRule>) -> Done {
+    done(api, BackupRequest::Rule(rule)).await
 }

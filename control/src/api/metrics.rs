@@ -17,6 +17,7 @@ use crate::clock::now;
 use crate::cluster::handle::{room, usage};
 use crate::failure::{Failure, busy, unavailable};
 use crate::raft;
+use crate::volumes::backups::is_overdue;
 
 /// Counters and states of this node, in Prometheus's text format (version 0.0.4).
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
@@ -184,7 +185,7 @@ fn backups(backups: &Backups, now: u64) -> String {
             &[("name", &job.name), ("kind", kind), ("repository", &job.location)],
         );
         subject.add("failed", schedule.has_failed().into());
-        subject.add("overdue", schedule.is_overdue(now).into());
+        subject.add("overdue", is_overdue(schedule, now).into());
         subject.add(
             "last_run_timestamp_seconds",
             schedule.last.as_ref().map_or(0, |last| last.time),

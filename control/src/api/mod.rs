@@ -189,6 +189,7 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::snapshots::Restore>(bytes);
     body::<unibody_state::Schedule>(bytes);
     body::<unibody_state::BackupRepository>(bytes);
+    body::<unibody_state::BackupRule>(bytes);
     body::<unibody_client::backups::NewBackupSchedule>(bytes);
     body::<unibody_client::replicas::Copies>(bytes);
     body::<unibody_client::replicas::VerifyRequest>(bytes);

@@ -76,7 +76,8 @@ routes! {
     Need::Role(Admin) => [
         activity::activity, alerts::acknowledge, alerts::remove_receiver, alerts::set_alert_delay,
         alerts::set_receiver, alerts::test_receiver, backups::connect_repository,
-        backups::disconnect_repository, backups::schedule_backups, balancer::set_balancing,
+        backups::disconnect_repository, backups::schedule_backups, backups::set_backup_rule,
+        balancer::set_balancing,
         disks::accept_older_disk, disks::give_up_disk, disks::remove_disk, disks::set_disk_class,
         drills::begin_drill, drills::drill_placement, drills::drill_probe, drills::end_drill,
         drills::renew_drill, moves::arrival, networks::create_network, networks::delete_network,

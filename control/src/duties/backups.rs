@@ -108,9 +108,9 @@ pub(crate) async fn run(handle: ClusterHandle, runs: Runs) {
                 ("UNIBODY_API", handle.address.clone().into()),
                 ("UNIBODY_TOKEN", token.into()),
             ];
-            let site = ClusterSite::new(handle.clone());
+            let (site, me) = (ClusterSite::new(handle.clone()), handle.me);
             let step = tokio::task::spawn_blocking(move || {
-                processes.step(&site, true);
+                processes.step(&site, Some(me));
                 processes
             });
             processes = step.await.unwrap_or_else(|_| Processes::new(runs.clone()));

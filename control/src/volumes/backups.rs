@@ -1,10 +1,12 @@
 //! The part that nodes have in backups: they keep repositories and schedules, and start the runs that are due.
 //!
-//! * `dispatch`: the leader gives runs to nodes; `runs`: a node accepts them; `processes`: it carries them out
+//! * `dispatch`: the leader gives runs to nodes; `runs`: a node accepts them; `processes`: it carries them out, in a
+//!   cluster as `tasks`
 
 mod dispatch;
 mod processes;
 mod runs;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -13,11 +15,14 @@ pub(crate) use processes::Processes;
 pub(crate) use runs::{Answer, Runs};
 use serde_json::{Value, json};
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
-use unibody_state::{BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command};
+use unibody_client::calendar::{Calendar, Period};
+use unibody_state::{
+    BackupCommand, BackupJob, BackupRule, BackupRun, BackupSchedule, Backups, Command, Refused,
+};
 
 use crate::volumes::{Failed, Site};
 
-/// How long a schedule waits after a failure, seconds.
+/// How long a schedule waits after a failure, seconds, unless its interval is shorter.
 const RETRY_SECONDS: u64 = 1800;
 /// A run that takes so long is reported, and a prune waits no longer for a pause. Seconds.
 const LONG_SECONDS: u64 = 24 * 3600;
@@ -35,43 +40,81 @@ pub(crate) fn perform(site: &dyn Site, request: BackupRequest) -> Result<Value, 
             return Ok(json!(BackupSettings {
                 repositories: repositories.map(|known| known.location.clone()).collect(),
                 schedules: backups.schedules.clone(),
+                rules: backups.rules.clone(),
             }));
         }
         BackupRequest::Secrets(location) => return Ok(json!(backups.repository(&location)?)),
         BackupRequest::Connect(repository) => BackupCommand::Connect(repository),
         BackupRequest::Disconnect(location) => BackupCommand::Disconnect(location),
-        BackupRequest::Schedule(NewBackupSchedule { job, keep }) => BackupCommand::Schedule { job, keep },
+        BackupRequest::Schedule(NewBackupSchedule { job, keep, when }) => {
+            BackupCommand::Schedule { job, keep, when }
+        }
+        BackupRequest::Rule(rule) => BackupCommand::Rule(rule),
     };
+    if let BackupCommand::Schedule { keep, when, .. } | BackupCommand::Rule(BackupRule { keep, when, .. }) =
+        &command
+    {
+        when.check(*keep)?;
+        Calendar::new(when).map_err(|why| Refused::Invalid(why.to_string()))?;
+    }
     site.commit(Command::Backups(command)).map(|()| Value::Null)
 }
 
-/// The schedules that are due. They stay so while they run.
+/// How many of a schedule's periods have begun since a time. Backups go on if this node lacks their time zone.
+fn periods_since(BackupSchedule { keep, when, .. }: &BackupSchedule, time: u64, now: u64) -> i64 {
+    let calendar = Calendar::new(when).unwrap_or_else(|_| Calendar::in_utc(when));
+    let period = Period::of_runs(*keep, when);
+    calendar.number(period, now) - calendar.number(period, time)
+}
+
+/// A schedule stays due while it runs.
+fn is_due(schedule: &BackupSchedule, now: u64) -> bool {
+    let retry = RETRY_SECONDS.min(schedule.when.every.map_or(u64::MAX, u64::from));
+    let is_other_period = |time| periods_since(schedule, time, now) != 0;
+    match &schedule.last {
+        Some(last) if last.error.as_deref() == Some(FIRST_IS_LATE) => true,
+        Some(last) if last.error.is_some() => now.abs_diff(last.time) >= retry,
+        Some(last) => is_other_period(last.time),
+        None if schedule.needs_since() => false,
+        None => schedule.when.at.is_none() || schedule.since.is_some_and(is_other_period),
+    }
+}
+
 fn due(backups: &Backups, now: u64) -> impl Iterator<Item = &BackupSchedule> {
-    let is_due = move |schedule: &&BackupSchedule| {
-        let periods = schedule.keep.periods();
-        let shortest = periods.iter().find(|(_, count)| *count > 0);
-        match (&schedule.last, shortest) {
-            (Some(last), _) if last.error.as_deref() == Some(FIRST_IS_LATE) => true,
-            (Some(last), _) if last.error.is_some() => now.abs_diff(last.time) >= RETRY_SECONDS,
-            (Some(last), Some((period, _))) => period.number(last.time) != period.number(now),
-            _ => true,
-        }
-    };
-    backups.schedules.iter().filter(is_due)
+    backups
+        .schedules
+        .iter()
+        .filter(move |schedule| is_due(schedule, now))
+}
+
+/// Whether a whole period has passed in which no run has begun or failed.
+pub(crate) fn is_overdue(schedule: &BackupSchedule, now: u64) -> bool {
+    let last = schedule.last.as_ref();
+    last.is_some_and(|last| periods_since(schedule, last.time, now) > 1)
+}
+
+fn ago(seconds: u64) -> String {
+    match seconds / 60 {
+        minutes @ ..120 => format!("{minutes} min ago"),
+        minutes => format!("{} hours ago", minutes / 60),
+    }
 }
 
 /// What `status` says about schedules that have no backup of their last period.
 pub(crate) fn warnings(backups: &Backups, now: u64) -> Vec<String> {
     let warning = |schedule: &BackupSchedule| {
         let what = match &schedule.last {
-            None => "has not finished its first run yet".into(),
+            None if is_due(schedule, now) => "has not finished its first run yet".into(),
             Some(BackupRun { error: Some(why), .. }) if why == FIRST_IS_LATE => format!("is overdue: {why}"),
             Some(BackupRun { error: Some(why), .. }) => format!("has failed: {why}"),
-            Some(last) if schedule.is_overdue(now) => format!(
-                "is overdue: its last run began {} hours ago. Runs on its node are too slow or hang, or a clock is wrong",
-                now.saturating_sub(last.time) / 3600
+            Some(last) if is_overdue(schedule, now) => format!(
+                "is overdue: its last run began {}. Runs on its node are too slow or hang, or a clock is wrong",
+                ago(now.saturating_sub(last.time))
             ),
-            Some(_) => return None,
+            _ => format!(
+                "may run at the wrong time: {}",
+                Calendar::new(&schedule.when).err()?
+            ),
         };
         let BackupJob { name, location, .. } = &schedule.job;
         Some(format!("the scheduled backup of {name} to {location} {what}"))

@@ -1,17 +1,26 @@
 //! The repositories of backups with their secrets, and the schedules that write to them. Since format 12.
 //!
 //! * Every schedule names a known repository. A VM or volume has at most one schedule for each repository.
-//! * A schedule names its VM or volume, and outlives it. Its runs then fail, so that the operator hears of it.
+//! * A schedule names its VM or volume, and outlives it unless it is inherited. Its runs then fail, so that the operator hears of it.
+//! * `policy`: when a schedule runs, and what it keeps; `rules`: schedules for all VMs
+
+mod policy;
+mod rules;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+pub use policy::{Retention, Timing};
+pub use rules::BackupRule;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    Applied, FORMAT_WITH_SNAPSHOTS, Refused, Schedule, State, check_limit, check_range, is_default, is_name,
+    Applied, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SNAPSHOTS, Refused, State, check_limit, check_range,
+    is_default, is_name,
 };
 
 /// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
@@ -74,11 +83,20 @@ pub struct BackupRun {
 pub struct BackupSchedule {
     /// What it backs up.
     pub job: BackupJob,
-    /// How many backups it keeps. It runs once in the shortest period that has any.
-    pub keep: Schedule,
+    /// Which backups it keeps.
+    pub keep: Retention,
+    /// When it runs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub when: Timing,
     /// Its last run.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last: Option<BackupRun>,
+    /// When it was created, if it was inherited or had a time of day before its first run. Seconds since 1970.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub since: Option<u64>,
+    /// It comes from the repository's rule for all VMs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inherited: bool,
 }
 
 /// All that the control state knows about backups. The backups themselves are listed in their repositories.
@@ -89,6 +107,9 @@ pub struct Backups {
     pub repositories: Vec<BackupRepository>,
     /// The schedules.
     pub schedules: Vec<BackupSchedule>,
+    /// The rules for all VMs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rules: Vec<BackupRule>,
 }
 
 /// A change of [`Backups`].
@@ -99,13 +120,20 @@ pub enum BackupCommand {
     Connect(BackupRepository),
     /// Removes the repository at this location, with its secrets and schedules.
     Disconnect(String),
-    /// Sets a schedule. One that keeps nothing is removed.
+    /// Sets a schedule. One that keeps nothing is removed, and its VM becomes an exception to the repository's rule.
     Schedule {
         /// What it backs up.
         job: BackupJob,
-        /// How many backups it keeps.
-        keep: Schedule,
+        /// Which backups it keeps.
+        keep: Retention,
+        /// When it runs.
+        #[serde(default, skip_serializing_if = "is_default")]
+        when: Timing,
     },
+    /// Sets the rule of a repository. One that keeps nothing is removed.
+    Rule(BackupRule),
+    /// Gives the present time to each schedule that [needs it](BackupSchedule::needs_since).
+    Since(u64),
     /// Records the end of a run. Ignored if its schedule is gone.
     Ran {
         /// What was backed up.
@@ -113,6 +141,24 @@ pub enum BackupCommand {
         /// The outcome.
         run: BackupRun,
     },
+}
+
+/// The oldest format that has such a schedule.
+fn format_of(keep: Retention, when: &Timing) -> u32 {
+    match keep.last == 0 && keep.monthly == 0 && when.is_empty() {
+        true => FORMAT_WITH_SNAPSHOTS,
+        false => FORMAT_WITH_BACKUP_RULES,
+    }
+}
+
+impl BackupCommand {
+    pub(super) fn format(&self) -> u32 {
+        match self {
+            Self::Schedule { keep, when, .. } => format_of(*keep, when),
+            Self::Rule(_) | Self::Since(_) => FORMAT_WITH_BACKUP_RULES,
+            Self::Connect(_) | Self::Disconnect(_) | Self::Ran { .. } => FORMAT_WITH_SNAPSHOTS,
+        }
+    }
 }
 
 impl BackupRepository {
@@ -170,12 +216,28 @@ impl State {
                 let backups = Arc::make_mut(&mut self.backups);
                 backups.repositories.retain(|known| known.location != *location);
                 backups.schedules.retain(|known| known.job.location != *location);
+                backups.rules.retain(|known| known.location != *location);
             }
-            BackupCommand::Schedule { job, keep } if is_default(keep) => {
-                let schedules = &mut Arc::make_mut(&mut self.backups).schedules;
-                schedules.retain(|known| known.job != *job);
+            BackupCommand::Rule(rule) => self.set_backup_rule(rule)?,
+            BackupCommand::Since(time) => {
+                let schedules = Arc::make_mut(&mut self.backups).schedules.iter_mut();
+                for schedule in schedules.filter(|schedule| schedule.needs_since()) {
+                    schedule.since = Some(*time);
+                }
             }
-            BackupCommand::Schedule { job, keep } => {
+            BackupCommand::Schedule { job, keep, when } if keep.is_empty() && when.is_empty() => {
+                let backups = Arc::make_mut(&mut self.backups);
+                backups.schedules.retain(|known| known.job != *job);
+                let rule = backups
+                    .rules
+                    .iter_mut()
+                    .find(|rule| rule.location == job.location);
+                if let Some(rule) = rule.filter(|_| job.vm && self.vms.contains_key(&job.name)) {
+                    rule.except.insert(job.name.clone());
+                }
+            }
+            BackupCommand::Schedule { job, keep, when } => {
+                when.check(*keep)?;
                 self.backups.repository(&job.location)?;
                 match job.vm {
                     true if !self.vms.contains_key(&job.name) => return Err(Refused::NoVm(job.name.clone())),
@@ -185,18 +247,26 @@ impl State {
                     _ => {}
                 }
                 if let Some(at) = position(job) {
-                    Arc::make_mut(&mut self.backups).schedules[at].keep = *keep;
+                    let known = &mut Arc::make_mut(&mut self.backups).schedules[at];
+                    (known.keep, known.when, known.inherited) = (*keep, when.clone(), false);
                     return Ok(Applied::Done);
                 }
                 check_limit(
-                    self.backups.schedules.len(),
+                    self.backups
+                        .schedules
+                        .iter()
+                        .filter(|known| !known.inherited)
+                        .count(),
                     SCHEDULES_MAX,
                     "schedules of backups",
                 )?;
                 Arc::make_mut(&mut self.backups).schedules.push(BackupSchedule {
                     job: job.clone(),
                     keep: *keep,
+                    when: when.clone(),
                     last: None,
+                    since: None,
+                    inherited: false,
                 });
             }
             BackupCommand::Ran { job, run } => {
@@ -213,13 +283,29 @@ impl State {
     /// Checks the invariants of backups.
     pub(super) fn check_backups(&self) -> Result<(), String> {
         let backups = &*self.backups;
-        let is_valid = |schedule: &BackupSchedule| {
-            is_name(&schedule.job.name)
-                && !is_default(&schedule.keep)
-                && backups.repository(&schedule.job.location).is_ok()
+        let can_run = |location: &str, keep: Retention, when: &Timing| {
+            backups.repository(location).is_ok()
+                && !keep.is_empty()
+                && when.check(keep).is_ok()
+                && self.format >= format_of(keep, when)
+        };
+        let has_rule = |job: &BackupJob| {
+            job.vm
+                && self.vms.contains_key(&job.name)
+                && backups.rules.iter().any(|rule| rule.location == job.location)
+        };
+        let is_valid = |one: &BackupSchedule| {
+            is_name(&one.job.name)
+                && can_run(&one.job.location, one.keep, &one.when)
+                && (!one.inherited || has_rule(&one.job))
         };
         let is_valid = (self.format >= FORMAT_WITH_SNAPSHOTS || is_default(backups))
+            && (self.format >= FORMAT_WITH_BACKUP_RULES || backups.rules.is_empty())
             && backups.repositories.iter().all(|known| known.check().is_ok())
+            && backups
+                .rules
+                .iter()
+                .all(|rule| can_run(&rule.location, rule.keep, &rule.when))
             && backups.schedules.iter().all(is_valid);
         is_valid
             .then_some(())
@@ -233,51 +319,8 @@ impl BackupSchedule {
         self.last.as_ref().is_some_and(|last| last.error.is_some())
     }
 
-    /// Whether a whole period has passed in which no run has begun or failed.
-    pub fn is_overdue(&self, now: u64) -> bool {
-        let periods = self.keep.periods();
-        let shortest = periods.iter().find(|(_, count)| *count > 0);
-        let both = self.last.as_ref().zip(shortest);
-        both.is_some_and(|(last, (period, _))| period.number(now) > period.number(last.time) + 1)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Command;
-    use crate::fixtures::Fixture;
-
-    #[test]
-    fn a_schedule_needs_its_repository_and_goes_with_it() {
-        let mut state = Fixture::new().state;
-        let connect = Command::Backups(BackupCommand::Connect(BackupRepository {
-            location: "/nas".into(),
-            password: "sesame".into(),
-            access: BTreeMap::from([("ssh-key".into(), "sesame".into())]),
-        }));
-        assert!(!format!("{connect:?}").contains("sesame"));
-        let schedule = |name: &str, vm| {
-            let (name, location) = (name.to_owned(), "/nas".to_owned());
-            Command::Backups(BackupCommand::Schedule {
-                job: BackupJob { name, vm, location },
-                keep: Schedule {
-                    daily: 7,
-                    ..Schedule::default()
-                },
-            })
-        };
-        state.apply(&schedule("v", false)).unwrap_err();
-        for command in [&connect, &schedule("v", false), &connect, &schedule("v", false)] {
-            state.apply(command).unwrap();
-        }
-        state.apply(&schedule("v", true)).unwrap_err();
-        state.apply(&schedule("nothing", false)).unwrap_err();
-        let backups = &state.backups;
-        assert_eq!((backups.repositories.len(), backups.schedules.len()), (1, 1));
-        state.check().unwrap();
-        let disconnect = Command::Backups(BackupCommand::Disconnect("/nas".into()));
-        state.apply(&disconnect).unwrap();
-        assert!(!serde_json::to_string(&state).unwrap().contains("backups"));
+    /// Whether it still lacks [`BackupSchedule::since`]. The commands that make schedules carry no time.
+    pub fn needs_since(&self) -> bool {
+        (self.inherited || self.when.at.is_some()) && self.last.is_none() && self.since.is_none()
     }
 }

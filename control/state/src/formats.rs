@@ -44,13 +44,15 @@ pub const FORMAT_WITH_KEYS: u32 = 18;
 pub const FORMAT_WITH_STAMPS: u32 = 19;
 /// The first format with filters of NICs, strict bridged networks, and limits of VMs. All nodes know free page reporting and vhost-net.
 pub const FORMAT_WITH_FILTERS: u32 = 20;
+/// The first format with times of backups, and rules for all VMs. Scheduled backups are tasks.
+pub const FORMAT_WITH_BACKUP_RULES: u32 = 21;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 20;
+pub const FORMAT: u32 = 21;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {
@@ -90,7 +92,8 @@ impl Command {
             }
             Command::Migration(_) | Command::AddNode { witness: true, .. } => FORMAT_WITH_MIGRATION,
             Command::DefineVm(define) if !super::is_default(&define.options.rules) => FORMAT_WITH_MIGRATION,
-            Command::Snapshots(_) | Command::Backups(_) => FORMAT_WITH_SNAPSHOTS,
+            Command::Backups(command) => command.format(),
+            Command::Snapshots(_) => FORMAT_WITH_SNAPSHOTS,
             Command::Propose { proposal, .. } if matches!(proposal.change, Change::Swept { .. }) => {
                 FORMAT_WITH_SNAPSHOTS
             }

@@ -77,8 +77,8 @@ pub use access::{
 pub use addresses::{Mac, Subnet};
 pub use alerts::{ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, Receiver, Told, Webhook};
 pub use backups::{
-    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRun,
-    BackupSchedule, Backups,
+    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRule, BackupRun,
+    BackupSchedule, Backups, Retention, Timing,
 };
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
@@ -115,8 +115,8 @@ pub use snapshots::{
     SnapshotCommand,
 };
 pub use tasks::{
-    Attempt, RESULT_BYTES_MAX, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState, TaskStep, Tasks,
-    scratch_volume,
+    Attempt, RESULT_BYTES_MAX, SCHEDULED_BACKUP, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState,
+    TaskStep, Tasks, scratch_volume,
 };
 pub use unibody_dataplane::code::Scheme;
 pub use unibody_dataplane::gate::Limit;

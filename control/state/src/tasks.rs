@@ -20,7 +20,9 @@ const ID_BYTES_MAX: usize = 40;
 const OPEN_MAX: (usize, usize) = (256, 1024);
 /// A task is begun at most so often.
 const ATTEMPTS_MAX: u32 = 3;
-/// The tasks that are kept after their end.
+/// The kind of the tasks that schedules of backups submit. Since format 21.
+pub const SCHEDULED_BACKUP: &str = "scheduled-backup";
+/// The tasks that are kept after their end. Scheduled backups count separately, so that they displace no task of a user.
 const ENDED_KEPT: usize = 200;
 /// Longest result, bytes of JSON.
 pub const RESULT_BYTES_MAX: usize = 512 << 10;
@@ -404,6 +406,7 @@ impl State {
     /// Stores a task, and forgets the oldest ones that have ended.
     fn keep_task(&mut self, id: &str, task: Task) {
         let (tasks, has_ended) = (Arc::make_mut(&mut self.tasks), task.state.has_ended());
+        let is_scheduled = task.order.kind == SCHEDULED_BACKUP;
         tasks.insert(id.into(), Arc::new(task));
         let is_long = |task: &Task| {
             task.outcome
@@ -417,7 +420,8 @@ impl State {
         {
             let alike = tasks
                 .iter()
-                .filter(|(_, task)| task.state.has_ended() && is_long(task) == long);
+                .filter(|(_, task)| task.state.has_ended() && is_long(task) == long)
+                .filter(|(_, task)| (task.order.kind == SCHEDULED_BACKUP) == is_scheduled);
             let mut alike: Vec<_> = alike
                 .map(|(other, task)| (other == id, task.changed, task.number, other.clone()))
                 .collect();

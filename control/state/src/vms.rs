@@ -156,6 +156,7 @@ impl State {
             limit: Default::default(),
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
+        self.apply_backup_rules();
         Ok(Applied::Done)
     }
 
@@ -261,6 +262,7 @@ impl State {
             vm.spec = spec;
             vm.held = vm.node.map_or(0, |_| held(vm));
         }
+        self.apply_backup_rules();
         Ok(Applied::Done)
     }
 
@@ -280,6 +282,7 @@ impl State {
             return Err(Refused::VmPlaced(name.to_owned()));
         }
         self.vms.remove(name);
+        self.apply_backup_rules();
         Ok(Applied::Done)
     }
 

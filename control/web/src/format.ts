@@ -64,8 +64,16 @@ export const randomId = () => hex(crypto.getRandomValues(new Uint8Array(10)));
 export const url = (parts: TemplateStringsArray, ...values: (string | number)[]) =>
   String.raw(parts, ...values.map(encodeURIComponent));
 
-export const scheduleText = (keep: Api['Schedule']) =>
-  (['hourly', 'daily', 'weekly'] as const)
-    .filter((period) => keep[period])
-    .map((period) => `${keep[period]} ${period}`)
+export const KEPT = ['last', 'hourly', 'daily', 'weekly', 'monthly'] as const;
+export const scheduleText = (keep: Api['Retention']) =>
+  KEPT.filter((kind) => keep[kind])
+    .map((kind) => `${keep[kind]} ${kind === 'last' ? 'newest' : kind}`)
     .join(', ');
+
+/** When a schedule of backups runs. */
+export function timingText({ keep, when }: { keep: Api['Retention']; when?: Api['Timing'] }) {
+  if (when?.at) return `at ${when.at} ${when.zone ?? 'UTC'}`;
+  if (when?.every)
+    return `every ${when.every % 3600 ? `${Math.round(when.every / 60)} min` : `${when.every / 3600} h`}`;
+  return KEPT.slice(1).find((period) => keep[period]) ?? '';
+}

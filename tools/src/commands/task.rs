@@ -10,7 +10,7 @@ use unibody_client::tasks::{Progress, TaskSummary};
 use unibody_client::text::size;
 use unibody_jobs::local_time;
 use unibody_jobs::task::{self, Remote};
-use unibody_state::TaskState;
+use unibody_state::{SCHEDULED_BACKUP, TaskState};
 
 use super::{disk, drill};
 use crate::flags::node::NodeArgs;
@@ -150,7 +150,9 @@ fn result_text(result: &Value) -> String {
 }
 
 fn text(task: &TaskSummary) -> String {
-    let user = if task.user.is_empty() {
+    let user = if task.kind == SCHEDULED_BACKUP {
+        "a schedule"
+    } else if task.user.is_empty() {
         "the API token"
     } else {
         &task.user

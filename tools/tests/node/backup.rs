@@ -4,7 +4,7 @@ mod changes;
 #[allow(dead_code)]
 #[path = "../../../control/jobs/src/backup/repository/cipher.rs"]
 mod cipher;
-mod owners;
+mod schedules;
 mod servers;
 mod trouble;
 

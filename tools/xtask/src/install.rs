@@ -27,6 +27,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("zstd", "/usr/bin/zstd"),
     ("restic", "/usr/bin/restic"),
     ("rclone", "/usr/bin/rclone"),
+    ("tzdata", "/usr/share/zoneinfo/Asia/Kolkata"),
     ("bzip2", "/bin/bzip2"),
     ("fio", "/usr/bin/fio"),
     ("busybox-static", "/bin/busybox"),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use unibody_state::{Role, Secret};
 use utoipa::ToSchema;
 
+use crate::backups::BackupOrder;
 use crate::layout::{Code, NewLayout};
 
 /// A file that the client uploads after it has submitted the task.
@@ -260,6 +261,8 @@ pub enum Work {
     DeleteVm(VmDeletion),
     /// `unibody backup run`.
     Backup(BackingUp),
+    /// A run of `unibody backup schedule`. Only nodes submit it.
+    ScheduledBackup(BackupOrder),
     /// `unibody backup restore`.
     Restore(Restoring),
     /// `unibody backup verify`.
@@ -285,9 +288,11 @@ impl Work {
             | Work::Backup(_)
             | Work::Restore(_)
             | Work::VerifyBackups(_) => Role::Operator,
-            Work::ForgetBackup(_) | Work::ConnectRepository(_) | Work::Drill(_) | Work::AddDisk(_) => {
-                Role::Admin
-            }
+            Work::ScheduledBackup(_)
+            | Work::ForgetBackup(_)
+            | Work::ConnectRepository(_)
+            | Work::Drill(_)
+            | Work::AddDisk(_) => Role::Admin,
         }
     }
 

@@ -1,8 +1,7 @@
-//! Chooses backups: those that an operator names, and those that a schedule no longer keeps.
+//! Chooses the backups that an operator names.
 
 use anyhow::{Result, bail, ensure};
 use chrono::{DateTime, Local, NaiveDateTime};
-use unibody_state::Schedule;
 
 use super::repository::Backup;
 
@@ -96,22 +95,6 @@ impl Choice {
     }
 }
 
-/// For ascending times, whether a schedule keeps each: the last of each of its newest hours, days and weeks that have any.
-pub(super) fn kept(times: &[u64], keep: Schedule) -> Vec<bool> {
-    let mut kept = vec![false; times.len()];
-    for (period, count) in keep.periods() {
-        let is_last = |&at: &usize| {
-            times
-                .get(at + 1)
-                .is_none_or(|&next| period.number(next) != period.number(times[at]))
-        };
-        for at in (0..times.len()).rev().filter(is_last).take(count.into()) {
-            kept[at] = true;
-        }
-    }
-    kept
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,23 +118,5 @@ mod tests {
         ] {
             assert!(when(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn a_schedule_keeps_the_last_backup_of_each_period_that_has_one() {
-        // 2026-12-28, a Monday, at midnight.
-        let times = [-200, -30, -2, -1, 0, 5, 100].map(|hours: i64| (1_798_416_000 + hours * 3600) as u64);
-        let kept = |hourly, daily, weekly| {
-            let schedule = Schedule {
-                hourly,
-                daily,
-                weekly,
-            };
-            let kept = kept(&times, schedule);
-            String::from_iter(kept.into_iter().map(|is_kept| if is_kept { 'x' } else { '.' }))
-        };
-        assert_eq!(kept(3, 0, 0), "....xxx");
-        assert_eq!(kept(0, 3, 0), "...x.xx");
-        assert_eq!(kept(0, 1, 9), "x..x..x");
     }
 }

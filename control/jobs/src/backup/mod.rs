@@ -3,7 +3,7 @@
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
-//! * `choose`: which backups are meant, and which a schedule keeps
+//! * `choose`: which backups are meant; `scheduled`: the runs of schedules
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
 //! * `repository`: restic's format; `storage`, `directory`, `rclone`: where its files are
 
@@ -16,6 +16,7 @@ mod pieces;
 mod rclone;
 mod repository;
 mod restore;
+mod scheduled;
 mod storage;
 mod store;
 mod verify;
@@ -24,17 +25,15 @@ mod watch;
 pub use access::Access;
 use anyhow::{Context, Result, bail, ensure};
 use choose::Choice;
-use repository::Repository;
 pub use repository::{Backup, Label};
 pub use restore::{Lost, RestoreBackup, Restored};
+pub use scheduled::{prune_scheduled, run_scheduled};
 use serde::{Deserialize, Serialize};
 pub use store::Stored;
 use unibody_client::Target;
-use unibody_state::{BackupJob, BackupSchedule};
+use unibody_state::BackupJob;
 
 use crate::caller::Caller;
-
-const NOT_FREED: &str = "the backup was made, but old ones keep their space";
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.
 pub fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {
@@ -180,7 +179,11 @@ impl ForgetBackup {
             chosen.len()
         );
         caller.needs_cleanup();
-        forget(&repository, &chosen, caller)?;
+        repository.forget(&chosen)?;
+        let pruned = repository.prune();
+        if let Some(other) = pruned.context("the space of forgotten backups was not freed")? {
+            caller.warn(format!("{other} uses the repository, so the space is freed by the next `forget`, or by `unibody backup prune`"));
+        }
         Ok(chosen[0].clone())
     }
 }
@@ -215,78 +218,4 @@ pub fn without_local_time(
         .iter()
         .map(|backup| format!("{}@{}", backup.label.name, backup.id))
         .collect())
-}
-
-/// What a schedule for this VM or volume backs up. The repository is made if needed, and the node keeps its secrets.
-pub fn prepare_schedule(
-    repository: &Access,
-    name: &str,
-    is_volume: bool,
-    target: &Target,
-    caller: &Caller,
-) -> Result<BackupJob> {
-    let vm = is_vm(target, name, is_volume)?;
-    let location = connect(repository, target, caller)?;
-    Ok(BackupJob {
-        name: name.to_owned(),
-        vm,
-        location,
-    })
-}
-
-/// One run of a schedule: makes a backup, and forgets those that the schedule no longer keeps. Returns false if their space
-/// is left to [`prune_scheduled`], because another program uses the repository.
-pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<bool> {
-    caller.needs_cleanup();
-    let repository = access::open_known(target, &job.location, caller)?;
-    let stored = store::store(target, &repository, job, (true, false), caller)?;
-    // The operator may have asked for more backups meanwhile.
-    match target
-        .backup_settings()?
-        .schedules
-        .iter()
-        .find(|now| now.job == *job)
-    {
-        Some(schedule) => forget_old(&repository, schedule, &stored.backup, caller).context(NOT_FREED),
-        None => Ok(true),
-    }
-}
-
-/// Frees the space that runs of schedules have left, unless another program still uses the repository.
-pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Result<()> {
-    caller.needs_cleanup();
-    let pruned = access::open_known(target, location, caller).and_then(|repository| repository.prune());
-    pruned.map(drop).context(NOT_FREED)
-}
-
-/// Forgets the backups of a schedule that it no longer keeps. Never the new one, whatever the clocks have said.
-fn forget_old(
-    repository: &Repository,
-    schedule: &BackupSchedule,
-    new: &Backup,
-    caller: &Caller,
-) -> Result<bool> {
-    let (mut backups, job) = (repository.backups()?, &schedule.job);
-    backups.retain(|Backup { label, .. }| label.scheduled && (&label.name, label.vm) == (&job.name, job.vm));
-    let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
-    let judged = backups.iter().zip(choose::kept(&times, schedule.keep));
-    let old: Vec<_> = judged
-        .filter(|(backup, is_kept)| !is_kept && backup.id != new.id)
-        .map(|(backup, _)| backup)
-        .collect();
-    match old.is_empty() {
-        true => Ok(true),
-        false => forget(repository, &old, caller),
-    }
-}
-
-/// Removes backups, and frees their space unless another program uses the repository. Returns whether it is freed.
-fn forget(repository: &Repository, backups: &[&Backup], caller: &Caller) -> Result<bool> {
-    repository.forget(backups)?;
-    let pruned = repository.prune();
-    if let Some(other) = pruned.context("the space of forgotten backups was not freed")? {
-        caller.warn(format!("{other} uses the repository, so the space is freed by the next `forget`, or by `unibody backup prune`"));
-        return Ok(false);
-    }
-    Ok(true)
 }

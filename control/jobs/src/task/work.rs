@@ -4,6 +4,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unibody_client::Target;
+use unibody_client::backups::UNPRUNED;
 use unibody_client::layout::Scheme;
 use unibody_client::tasks::runner::Assignment;
 use unibody_client::tasks::{BackupChoice, Drilling, Importing, Restoring, Source, VmCreation, Work};
@@ -65,6 +66,14 @@ pub(super) fn run(
                 full: new.full,
             };
             json!(job.run(target, caller)?)
+        }
+        Work::ScheduledBackup(order) if order.prune => {
+            backup::prune_scheduled(&order.job.location, target, caller)?;
+            Value::Null
+        }
+        Work::ScheduledBackup(order) => {
+            let (stored, is_unpruned) = backup::run_scheduled(&order.job, target, caller)?;
+            json!({ "backup": stored.backup, "read": stored.read, UNPRUNED: is_unpruned })
         }
         Work::Restore(new) => restore(new, target, caller)?,
         Work::VerifyBackups(BackupChoice {

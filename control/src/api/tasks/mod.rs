@@ -81,7 +81,7 @@ pub(super) fn summaries(state: &Control, running: &Running) -> Vec<TaskSummary> 
     all
 }
 
-/// The open tasks and the last 200 others, the oldest first.
+/// The open tasks, the last 200 scheduled backups and the last 200 others, the oldest first.
 #[utoipa::path(get, path = "/v1/tasks", responses((status = 200, body = Vec<TaskSummary>)))]
 pub(super) async fn list_tasks(State(api): State<Api>) -> Json<Vec<TaskSummary>> {
     let ((view, _), activity) = tokio::join!(api.view(), activity::of_all(&api));

@@ -3,7 +3,9 @@
 use unibody_client::guest_password;
 use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, Work};
 use unibody_client::text::size;
-use unibody_state::{NAME_BYTES_MAX, NodeId, Refused, Secret, State, TaskOrder, is_name, scratch_volume};
+use unibody_state::{
+    NAME_BYTES_MAX, NodeId, Refused, SCHEDULED_BACKUP, Secret, State, TaskOrder, is_name, scratch_volume,
+};
 
 use crate::access::Identity;
 use crate::api::{Api, vms};
@@ -29,6 +31,7 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
         Work::CloneVm(clones) => ("clone-vm", "Clone VM", &clones.name),
         Work::DeleteVm(vm) => ("delete-vm", "Delete VM", &vm.name),
         Work::Backup(backup) => ("backup", "Back up", &backup.name),
+        Work::ScheduledBackup(order) => (SCHEDULED_BACKUP, "Scheduled backup of", &order.job.name),
         Work::Restore(restore) => (
             "restore",
             "Restore",
@@ -118,6 +121,7 @@ pub(super) fn new(
                 .iter()
                 .try_for_each(|location| state.backups.repository(location).map(drop))?;
         }
+        Work::ScheduledBackup(_) => return Err(conflict("only schedules submit this task: use `backup`")),
         Work::AddDisk(disk) => {
             node = find_node(state, &disk.node)?;
             state.check_serves(node)?;

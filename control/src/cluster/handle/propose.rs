@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unibody_client::api::ErrorCode;
-use unibody_state::{Applied, Attempt, Command, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused, State};
+use unibody_state::{
+    Applied, Attempt, Command, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused,
+    State,
+};
 
 use super::ClusterHandle;
 use crate::failure::{Effects, Failure, bad_request, conflict, explain, explain_timeout, unavailable};
@@ -96,8 +99,10 @@ impl ClusterHandle {
         if command.format() >= FORMAT_WITH_NETWORKS && cluster.view().state.format < FORMAT_WITH_NETWORKS {
             check_format(&self.upgraded_view().await.0.state, FORMAT_WITH_NETWORKS)?;
         }
-        if command.format() >= FORMAT_WITH_USERS {
-            check_format(&cluster.view().state, FORMAT_WITH_USERS)?;
+        for format in [FORMAT_WITH_USERS, FORMAT_WITH_BACKUP_RULES] {
+            if command.format() >= format {
+                check_format(&cluster.view().state, format)?;
+            }
         }
         let command = match &self.attempt {
             Some(attempt) => attempt.bind(crate::clock::now(), command),

@@ -13,8 +13,8 @@ use unibody_client::tasks::runner::{Assignment, Report};
 use unibody_client::tasks::{Source, VmDeletion, Work};
 use unibody_client::url::Url;
 use unibody_state::{
-    Attempt, Command, Named, RESULT_BYTES_MAX, Role, Secret, SnapshotCommand, State, Task, TaskOutcome,
-    TaskState, TaskStep, Volume,
+    Attempt, Command, Named, RESULT_BYTES_MAX, Role, SCHEDULED_BACKUP, Secret, SnapshotCommand, State, Task,
+    TaskOutcome, TaskState, TaskStep, Volume,
 };
 
 use super::{Running, attempt, choose_node, process, work};
@@ -23,7 +23,7 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::handle::volumes::check_unused;
 use crate::failure::Failure;
 
-/// The runners of a node: so many that copy data, and as many others.
+/// The runners of a node in each [`Queue`].
 const RUNNERS_MAX: usize = 2;
 /// A node that has had no lease for so long loses its tasks.
 const LOST_AFTER: Duration = Duration::from_secs(15);
@@ -36,16 +36,27 @@ const TEXT_BYTES_MAX: usize = 1000;
 const NOTES_MAX: usize = 8;
 const STEPS_MAX: usize = 200;
 
-fn copies_data(task: &Task) -> bool {
-    match work(task).map(|(work, _)| work) {
-        Some(work @ Work::CreateVm(_)) => !work
-            .sources()
+/// A task waits only for those of the same queue.
+#[derive(Clone, Copy)]
+enum Queue {
+    Quick,
+    CopiesData,
+    Scheduled,
+}
+
+fn queue(task: &Task) -> Queue {
+    let only_clones = |work: &Work| {
+        work.sources()
             .iter()
-            .all(|source| matches!(source, Source::Image(_))),
-        other => !matches!(
-            other,
-            Some(Work::CloneVm(_) | Work::DeleteVm(_) | Work::AddDisk(_) | Work::ConnectRepository(_))
-        ),
+            .all(|source| matches!(source, Source::Image(_)))
+    };
+    match work(task).map(|(work, _)| work) {
+        Some(work @ Work::CreateVm(_)) if only_clones(&work) => Queue::Quick,
+        Some(Work::CloneVm(_) | Work::DeleteVm(_) | Work::AddDisk(_) | Work::ConnectRepository(_)) => {
+            Queue::Quick
+        }
+        Some(Work::ScheduledBackup(_)) => Queue::Scheduled,
+        _ => Queue::CopiesData,
     }
 }
 
@@ -189,6 +200,12 @@ async fn carry_out(handle: ClusterHandle, running: Sender<Running>, id: String, 
     running.send_modify(|running| drop(running.remove(&id)));
 }
 
+/// Whether a task is the run of a schedule that has ended.
+fn is_unscheduled(state: &State, task: &Task) -> bool {
+    task.order.kind == SCHEDULED_BACKUP
+        && matches!(work(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job))
+}
+
 /// What has to happen to an open task that has no runner here.
 fn upkeep(handle: &ClusterHandle, state: &State, task: &Task) -> Option<TaskStep> {
     let (cluster, is_here) = (&handle.cluster, task.node == handle.me);
@@ -211,8 +228,8 @@ fn upkeep(handle: &ClusterHandle, state: &State, task: &Task) -> Option<TaskStep
 /// Looks after tasks for as long as the node runs.
 pub(crate) async fn run(handle: ClusterHandle, running: Sender<Running>) {
     let (mut views, mut runners) = (handle.cluster.views(), BTreeMap::<String, JoinHandle<()>>::new());
-    // Whether each task copies data, by its number. Its work is read only once.
-    let mut copying = BTreeMap::new();
+    // The queue of each task, by its number. Its work is read only once.
+    let mut queues = BTreeMap::new();
     while views
         .wait_for(|view| view.state.tasks.values().any(|task| !task.state.has_ended()))
         .await
@@ -228,17 +245,23 @@ pub(crate) async fn run(handle: ClusterHandle, running: Sender<Running>) {
             .filter(|(_, task)| !task.state.has_ended())
             .collect();
         open.sort_by_key(|(id, task)| (!runners.contains_key(*id), task.number));
-        let (known, mut counts) = (std::mem::take(&mut copying), [0; 2]);
+        let (known, mut counts) = (std::mem::take(&mut queues), [0; 3]);
         for (id, task) in open {
-            if runners.contains_key(id) || task.state == TaskState::Waiting && task.node == handle.me {
-                let copies = *copying.entry(task.number).or_insert_with(|| {
-                    known
-                        .get(&task.number)
-                        .copied()
-                        .unwrap_or_else(|| copies_data(task))
-                });
-                counts[usize::from(copies)] += 1;
-                if counts[usize::from(copies)] <= RUNNERS_MAX {
+            if task.node == handle.me && !task.is_cancelled && is_unscheduled(&view.state, task) {
+                // The next round tries again.
+                handle
+                    .propose(attempt(id, task.attempt).step(now(), TaskStep::Cancel))
+                    .await
+                    .ok();
+            }
+            // Until its first lease, a node refuses the requests of runners.
+            let may_begin = task.node == handle.me && handle.cluster.since_lease().is_some();
+            if runners.contains_key(id) || task.state == TaskState::Waiting && may_begin {
+                let queue = *queues
+                    .entry(task.number)
+                    .or_insert_with(|| known.get(&task.number).copied().unwrap_or_else(|| queue(task)));
+                counts[queue as usize] += 1;
+                if counts[queue as usize] <= RUNNERS_MAX {
                     runners.entry(id.clone()).or_insert_with(|| {
                         tokio::spawn(carry_out(
                             handle.clone(),

@@ -11,6 +11,7 @@ mod format_17;
 mod format_18;
 mod format_19;
 mod format_20;
+mod format_21;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

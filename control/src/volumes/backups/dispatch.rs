@@ -1,6 +1,6 @@
 //! The leader's part: gives the runs that are due to the nodes that own their volumes.
 //!
-//! No run is in the control state. Each round asks all servers what they run, and then reads the state. A run that has ended
+//! Each round asks all servers what they run, and then reads the state. A run that has ended
 //! in between is seen in both. So a new leader finds the runs of the old one, and no schedule gets a second run.
 
 use std::collections::BTreeMap;
@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use unibody_client::backups::{BackupOrder, STOP_TIMEOUT};
+use unibody_client::calendar::Period;
 use unibody_state::{BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command, NodeId, State};
 
 use super::runs::{Answer, LEASE, RUNS_MAX};
 use super::{FIRST_IS_LATE, LONG_SECONDS, due};
 
+const HOUR: u64 = 3600;
 /// After such a silence, a node's runs have ended. The addition is for the node to notice the end of its lease.
 pub(super) const SILENCE: Duration = Duration::from_secs(LEASE.as_secs() + STOP_TIMEOUT.as_secs() + 30);
 
@@ -71,6 +73,8 @@ pub(crate) struct Dispatcher {
     unpruned: BTreeMap<String, (BackupJob, u64)>,
     /// Since when schedules have waited for the end of their first run.
     first: BTreeMap<BackupJob, u64>,
+    /// The schedules with an interval below an hour, and their owners.
+    frequent: BTreeMap<BackupJob, NodeId>,
 }
 
 fn owner(state: &State, job: &BackupJob) -> Option<NodeId> {
@@ -80,6 +84,10 @@ fn owner(state: &State, job: &BackupJob) -> Option<NodeId> {
     }
     let vm = state.vms.get(&job.name)?;
     vm.node.or_else(|| vm.spec.volumes.iter().find_map(of_volume))
+}
+
+fn period_seconds(schedule: &BackupSchedule) -> u64 {
+    Period::of_runs(schedule.keep, &schedule.when).seconds()
 }
 
 impl Dispatcher {
@@ -95,6 +103,7 @@ impl Dispatcher {
             || self.orders().next().is_some()
             || !self.unpruned.is_empty()
             || !self.first.is_empty()
+            || backups.schedules.iter().any(BackupSchedule::needs_since)
             || due(backups, now).next().is_some()
     }
 
@@ -121,6 +130,14 @@ impl Dispatcher {
             self.answers.values_mut().for_each(|answer| answer.ticket = 0);
             return None;
         };
+        let frequent = state
+            .backups
+            .schedules
+            .iter()
+            .filter(|one| period_seconds(one) < HOUR);
+        self.frequent = frequent
+            .filter_map(|one| Some((one.job.clone(), owner(&state, &one.job)?)))
+            .collect();
         let mut waiting: Vec<_> = due(&state.backups, now).collect();
         waiting.retain(|schedule| self.orders().all(|order| order.job != schedule.job));
         waiting.sort_by_key(|schedule| {
@@ -128,7 +145,10 @@ impl Dispatcher {
                 .last
                 .as_ref()
                 .filter(|last| last.error.as_deref() != Some(FIRST_IS_LATE));
-            last.map(|last| last.time)
+            // A run may wait for one period, but after an hour it comes before frequent ones.
+            let period = period_seconds(schedule);
+            let time = last.map(|last| last.time).or(schedule.since);
+            time.map(|time| time.saturating_add(period + period.min(HOUR)))
         });
         for (location, (job, since)) in self.unpruned.clone() {
             let waits = |schedule: &&BackupSchedule| schedule.job.location == location;
@@ -154,6 +174,9 @@ impl Dispatcher {
                 self.start(nodes, &state, (job, false), (at, now));
             }
         }
+        if state.backups.schedules.iter().any(BackupSchedule::needs_since) {
+            return Some(Command::Backups(BackupCommand::Since(now)));
+        }
         self.find_late(&state.backups, now)
     }
 
@@ -178,6 +201,14 @@ impl Dispatcher {
                     .insert(node, silent.unwrap_or(Silent { since: at, orders }))
             }
         }
+    }
+
+    /// The owner of a frequent schedule keeps one place free of other runs, which may take hours.
+    fn has_place(&self, node: NodeId, answer: &Answer, job: &BackupJob) -> bool {
+        let is_rare = |job: &BackupJob| !self.frequent.contains_key(job);
+        let rare = answer.orders.iter().filter(|order| is_rare(&order.job)).count();
+        answer.orders.len() < RUNS_MAX
+            && !(is_rare(job) && rare + 1 == RUNS_MAX && self.frequent.values().any(|owner| *owner == node))
     }
 
     /// Starts a run on the owner if that answers, and otherwise on the least busy node. Returns whether it has begun.
@@ -210,7 +241,7 @@ impl Dispatcher {
             let is_vacating = state.nodes.get(node).is_some_and(|node| node.is_vacating());
             (Some(*node) != owner, is_vacating, answer.orders.len())
         });
-        let Some((&node, _)) = best.filter(|(_, answer)| answer.orders.len() < RUNS_MAX) else {
+        let Some((&node, _)) = best.filter(|(node, answer)| self.has_place(**node, answer, job)) else {
             return false;
         };
         let answer = nodes.ask(node, self.ticket(node), Some(order.clone()));
@@ -225,17 +256,17 @@ impl Dispatcher {
         self.orders().any(|order| order.job == *job)
     }
 
-    /// The state does not say when a schedule was made. So a first run that is late is recorded as a failure, until it ends.
+    /// A first run that is late is recorded as a failure, until it ends.
     fn find_late(&mut self, backups: &Backups, now: u64) -> Option<Command> {
         let (before, mut late) = (std::mem::take(&mut self.first), None);
-        for BackupSchedule { job, keep, .. } in backups.schedules.iter().filter(|one| one.last.is_none()) {
+        for schedule @ BackupSchedule { job, .. } in due(backups, now).filter(|one| one.last.is_none()) {
             let began = self
                 .orders()
                 .filter(|order| order.job == *job)
                 .map(|order| order.time);
             let since = began.chain(before.get(job).copied()).fold(now, u64::min);
             self.first.insert(job.clone(), since);
-            let limit = if keep.hourly > 0 { 3600 } else { LONG_SECONDS };
+            let limit = period_seconds(schedule).clamp(HOUR, LONG_SECONDS);
             late = late.or((now - since > limit).then_some(job));
         }
         let job = late?.clone();

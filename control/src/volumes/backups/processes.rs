@@ -1,7 +1,7 @@
 //! Carries out the runs that a node has accepted, and commits their outcomes.
 //!
-//! A run is a process, `unibody backup scheduled`. It reads its schedule as one line from its standard input, and stops
-//! when that input ends. So it ends with the node's process.
+//! In a cluster with format 21, a run is a task. Otherwise it is a process, `unibody backup scheduled`. That reads its schedule
+//! as one line from its standard input, and stops when the input ends. So it ends with the node's process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,22 +15,36 @@ use unibody_client::backups::{BackupOrder, UNPRUNED};
 use unibody_client::child;
 use unibody_state::{
     BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
+    FORMAT_WITH_BACKUP_RULES, NodeId, State,
 };
 
-use super::LONG_SECONDS;
 use super::runs::Runs;
+use super::{LONG_SECONDS, tasks};
 use crate::program::PROGRAM;
 use crate::volumes::{Failed, Site};
+
+/// How long the submission of a task is repeated. It is longer than an election.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Running {
     began: Instant,
     is_reported: bool,
-    /// Closing it stops the process.
-    input: Option<ChildStdin>,
-    output: JoinHandle<io::Result<Output>>,
+    worker: Worker,
+}
+
+enum Worker {
+    /// Its id.
+    Task(String),
+    Process {
+        /// Closing it stops the process.
+        input: Option<ChildStdin>,
+        output: JoinHandle<io::Result<Output>>,
+    },
 }
 
 enum Stage {
+    /// Its task could not be submitted since then.
+    Submitting(Instant),
     Running(Running),
     /// What is still to be committed, and whether a prune was left out.
     Ended(Option<BackupRun>, bool),
@@ -47,41 +61,53 @@ fn failed(site: &dyn Site, order: &BackupOrder, after: Duration, mut error: Stri
     Stage::Ended(Some(BackupRun { time, error }), false)
 }
 
+/// `time` is when the run began. A prune is no backup, so it is not recorded.
+fn succeeded(order: &BackupOrder, time: u64, is_unpruned: bool) -> Stage {
+    Stage::Ended(
+        (!order.prune).then_some(BackupRun { time, error: None }),
+        is_unpruned,
+    )
+}
+
+/// Such a run is still due.
+const STOPPED: Stage = Stage::Ended(None, false);
+
 impl Running {
-    fn follow(mut self, site: &dyn Site, order: &BackupOrder, is_wanted: bool) -> Stage {
+    fn follow(mut self, site: &dyn Site, state: &State, order: &BackupOrder, is_wanted: bool) -> Stage {
         let age = self.began.elapsed();
-        if !self.output.is_finished() {
-            if !is_wanted {
-                self.input = None;
+        match self.worker {
+            Worker::Task(ref id) => {
+                let Some(task) = state.tasks.get(id) else {
+                    return STOPPED;
+                };
+                match tasks::outcome(task) {
+                    _ if !is_wanted => return STOPPED,
+                    Some(Ok(is_unpruned)) => return succeeded(order, task.order.time, is_unpruned),
+                    Some(Err(error)) => return failed(site, order, age, error),
+                    None => {}
+                }
             }
-            if age.as_secs() > LONG_SECONDS && !std::mem::replace(&mut self.is_reported, true) {
-                let BackupJob { name, location, .. } = &order.job;
-                site.report(
-                    name,
-                    format!("the backup of {name} to {location} has run for a day, and others may wait"),
-                );
+            Worker::Process { input, output } if output.is_finished() => {
+                let outcome = match output.join() {
+                    Ok(Ok(output)) => child::error_of(&output).map_or(Ok(output.stdout), Err),
+                    _ => Err("its process was lost".into()),
+                };
+                return match outcome {
+                    Ok(said) => succeeded(order, order.time, said.trim_ascii() == UNPRUNED.as_bytes()),
+                    Err(error) if input.is_some() => failed(site, order, age, error),
+                    Err(_) => STOPPED,
+                };
             }
-            return Stage::Running(self);
+            Worker::Process { ref mut input, .. } => drop(input.take_if(|_| !is_wanted)),
         }
-        let (error, is_unpruned) = match self.output.join() {
-            Ok(Ok(output)) => (
-                child::error_of(&output),
-                output.stdout.trim_ascii() == UNPRUNED.as_bytes(),
-            ),
-            _ => (Some("its process was lost".into()), false),
-        };
-        match error {
-            Some(error) if self.input.is_some() => failed(site, order, age, error),
-            None if !order.prune => Stage::Ended(
-                Some(BackupRun {
-                    time: order.time,
-                    error: None,
-                }),
-                is_unpruned,
-            ),
-            // A prune is no backup, and a run that was stopped is still due.
-            _ => Stage::Ended(None, false),
+        if age.as_secs() > LONG_SECONDS && !std::mem::replace(&mut self.is_reported, true) {
+            let BackupJob { name, location, .. } = &order.job;
+            site.report(
+                name,
+                format!("the backup of {name} to {location} has run for a day, and others may wait"),
+            );
         }
+        Stage::Running(self)
     }
 }
 
@@ -107,27 +133,24 @@ impl Processes {
         !self.runs.orders().is_empty()
     }
 
-    /// Starts, stops and follows processes. It does not wait for one. A node by itself needs no lease.
-    pub(crate) fn step(&mut self, site: &dyn Site, needs_lease: bool) {
+    /// Starts, stops and follows runs. It does not wait for one. `member` is this node, if it is in a cluster.
+    pub(crate) fn step(&mut self, site: &dyn Site, member: Option<NodeId>) {
         // In this order, the state is not older than an order.
         let orders = self.runs.orders();
         let Ok(state) = site.state() else { return };
         for order in orders {
-            let wanted = self.wanted(&state.backups, &order, needs_lease);
+            let wanted = self.wanted(&state.backups, &order, member.is_some());
             let stage = match (self.stages.remove(&order.job), wanted) {
-                (Some(Stage::Running(running)), _) => running.follow(site, &order, wanted.is_some()),
+                (Some(Stage::Running(running)), _) => running.follow(site, &state, &order, wanted.is_some()),
                 (Some(ended @ Stage::Ended(..)), Some(_)) => ended,
-                (None, Some(schedule)) => match self.start(schedule, order.prune) {
-                    Ok(running) => Stage::Running(running),
-                    Err(why) => failed(
-                        site,
-                        &order,
-                        Duration::ZERO,
-                        format!("its process cannot be started: {why}"),
-                    ),
-                },
+                (Some(Stage::Submitting(since)), Some(schedule)) => {
+                    self.begin(site, &state, (&order, schedule), member, since)
+                }
+                (None, Some(schedule)) => {
+                    self.begin(site, &state, (&order, schedule), member, Instant::now())
+                }
                 // Without a lease, an old outcome could replace that of another node's run.
-                (_, None) => Stage::Ended(None, false),
+                (_, None) => STOPPED,
             };
             let commit = |run: &BackupRun| {
                 let (job, run) = (order.job.clone(), run.clone());
@@ -157,7 +180,41 @@ impl Processes {
         schedule.filter(|_| !needs_lease || self.runs.has_lease(Instant::now()))
     }
 
-    fn start(&self, schedule: &BackupSchedule, only_prunes: bool) -> io::Result<Running> {
+    fn begin(
+        &self,
+        site: &dyn Site,
+        state: &State,
+        (order, schedule): (&BackupOrder, &BackupSchedule),
+        member: Option<NodeId>,
+        began: Instant,
+    ) -> Stage {
+        let started = match member.filter(|_| state.format >= FORMAT_WITH_BACKUP_RULES) {
+            Some(node) => {
+                let (id, submit) = tasks::for_order(state, order, node);
+                match submit.map_or(Ok(()), |command| site.commit(command)) {
+                    Ok(()) => Ok(Worker::Task(id)),
+                    // A repetition has no effect if it was committed.
+                    Err(Failed::Other(_)) if began.elapsed() < SUBMIT_TIMEOUT => {
+                        return Stage::Submitting(began);
+                    }
+                    Err(why) => Err(format!("its task cannot be submitted: {why}")),
+                }
+            }
+            None => self
+                .start(schedule, order.prune)
+                .map_err(|why| format!("its process cannot be started: {why}")),
+        };
+        match started {
+            Ok(worker) => Stage::Running(Running {
+                began,
+                is_reported: false,
+                worker,
+            }),
+            Err(why) => failed(site, order, began.elapsed(), why),
+        }
+    }
+
+    fn start(&self, schedule: &BackupSchedule, only_prunes: bool) -> io::Result<Worker> {
         if self.node.is_empty() {
             return Err(io::Error::other("start the node with --control"));
         }
@@ -170,9 +227,7 @@ impl Processes {
         // If the process has ended already, its output says why.
         writeln!(input, "{}", json!(schedule)).ok();
         let thread = std::thread::Builder::new().name("backup".into());
-        Ok(Running {
-            began: Instant::now(),
-            is_reported: false,
+        Ok(Worker::Process {
             input: Some(input),
             output: thread.spawn(move || child.wait_with_output())?,
         })

@@ -8,7 +8,7 @@ use unibody_client::api::ClusterStatus;
 use unibody_client::backups::BackupOrder;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{add_disk, attach, create_volume, numbered_node};
-use unibody_state::{BackupRepository, FORMAT, NodeId, Schedule, State};
+use unibody_state::{BackupRepository, FORMAT, NodeId, Retention, State, TaskOutcome, TaskStep, Timing};
 
 use super::dispatch::SILENCE;
 use super::runs::LEASE;
@@ -121,16 +121,20 @@ impl World {
             add_disk(disk, NodeId(1), "d1"),
             Command::Backups(BackupCommand::Connect(repository)),
         ]);
-        let keep = Schedule {
+        let keep = Retention {
             daily: 1,
-            ..Schedule::default()
+            ..Retention::default()
         };
         for (names, node) in volumes.into_iter().zip(1..) {
             for job in names.chars().map(job) {
                 state.apply_all([create_volume(&job.name, vec![vec![disk]])]);
                 state.apply_all([
                     attach(&job.name, NodeId(node), state.volumes[&job.name].generation),
-                    Command::Backups(BackupCommand::Schedule { job, keep }),
+                    Command::Backups(BackupCommand::Schedule {
+                        job,
+                        keep,
+                        when: Timing::default(),
+                    }),
                 ]);
             }
         }
@@ -188,6 +192,12 @@ impl World {
             generation,
             to: NodeId(node),
         }]);
+    }
+
+    fn schedule(&mut self, name: char, keep: Value, when: Value) {
+        let command = json!({ "schedule": { "job": job(name), "keep": keep, "when": when } });
+        self.state
+            .apply_all([Command::Backups(serde_json::from_value(command).unwrap())]);
     }
 
     fn alert(&self) -> Option<String> {
@@ -359,4 +369,131 @@ fn a_new_leader_waits_out_a_silent_node_before_backups_are_due() {
     world.after(2);
     assert!(world.leader.has_work(&world.state.backups, world.now));
     assert_eq!(world.after(LONG_SECONDS), ["a", "", ""]);
+}
+
+#[test]
+fn a_schedule_with_a_time_of_day_waits_for_it_also_under_a_new_leader() {
+    let mut world = World::new(["a", "", ""]);
+    world.schedule('a', json!({ "monthly": 1 }), json!({ "at": "02:00" }));
+    assert_eq!(world.after(3 * 3600), [""; 3]);
+    assert_eq!(world.after(23 * 3600 - 1), [""; 3]);
+    assert!(warnings(&world.state.backups, world.now).is_empty());
+    world.leader = Dispatcher::default();
+    assert_eq!(world.after(1)[0], "a");
+    world.end('a', false);
+    assert_eq!(world.after(24 * 3600 - 1), [""; 3]);
+    assert_eq!(world.after(1)[0], "a");
+    assert_eq!(world.alert(), None);
+}
+
+#[test]
+fn a_schedule_with_an_interval_is_repeated_and_overdue_by_it() {
+    let mut world = World::new(["a", "", ""]);
+    world.schedule('a', json!({ "daily": 1 }), json!({ "every": 300 }));
+    assert_eq!(world.after(2)[0], "a");
+    world.end('a', false);
+    assert_eq!(world.after(297), [""; 3]);
+    assert_eq!(world.after(1)[0], "a");
+    world.after(299);
+    assert_eq!(world.alert(), None);
+    world.after(3);
+    assert!(world.alert().is_some());
+    assert!(warnings(&world.state.backups, world.now)[0].contains("10 min ago"));
+
+    let mut failed = world.state.backups.schedules[0].clone();
+    failed.last = Some(BackupRun {
+        time: MONDAY,
+        error: Some("no room".into()),
+    });
+    assert_eq!(
+        [299, 300].map(|later| is_due(&failed, MONDAY + later)),
+        [false, true]
+    );
+}
+
+#[test]
+fn a_leader_that_lacks_the_time_zone_still_backs_up_and_says_so() {
+    let mut world = World::new(["a", "", ""]);
+    world.schedule(
+        'a',
+        json!({ "daily": 1 }),
+        json!({ "at": "02:00", "zone": "Mars/Olympus" }),
+    );
+    world.after(2);
+    assert!(warnings(&world.state.backups, world.now)[0].contains("tzdata"));
+    assert_eq!(world.after(2 * 3600)[0], "a");
+}
+
+#[test]
+fn an_order_adopts_the_open_task_of_its_schedule_and_learns_its_outcome() {
+    let mut state = World::new(["ab", "", ""]).state;
+    let order = |state: &mut State, name, time, prune| {
+        let (id, submit) = tasks::for_order(
+            state,
+            &BackupOrder {
+                job: job(name),
+                time,
+                prune,
+            },
+            NodeId(1),
+        );
+        state.apply_all(submit);
+        id
+    };
+    let first = order(&mut state, 'a', 1, false);
+    assert_eq!(order(&mut state, 'a', 2, false), first);
+    assert_ne!(order(&mut state, 'a', 2, true), first);
+    assert_ne!(order(&mut state, 'b', 2, false), first);
+    state.apply_all([
+        tasks::step(&first, TaskStep::Begin(NodeId(1))),
+        tasks::step(&first, TaskStep::Cancel),
+    ]);
+    assert_ne!(order(&mut state, 'a', 3, false), first);
+    assert_eq!(tasks::outcome(&state.tasks[&first]), None);
+    let end = TaskStep::End(TaskOutcome {
+        result: Some(json!({ "unpruned": true }).to_string()),
+        ..TaskOutcome::default()
+    });
+    state.apply_all([crate::duties::tasks::attempt(&first, 1).step(4, end)]);
+    assert_eq!(tasks::outcome(&state.tasks[&first]), Some(Ok(true)));
+
+    // Many runs displace each other, but no task of a user.
+    let mut manual = state.tasks[&first].order.clone();
+    manual.kind = "backup".into();
+    state.apply_all(
+        [TaskStep::Submit(manual.into(), NodeId(1)), TaskStep::Cancel]
+            .map(|step| tasks::step("manual", step)),
+    );
+    for time in 5..300 {
+        let id = order(&mut state, 'a', time, false);
+        state.apply_all([tasks::step(&id, TaskStep::Cancel)]);
+    }
+    assert!(state.tasks.contains_key("manual") && !state.tasks.contains_key(&first));
+}
+
+#[test]
+fn nightly_runs_leave_a_place_for_a_frequent_schedule() {
+    let mut world = World::new(["abc", "de", ""]);
+    world.schedule('c', json!({ "last": 1 }), json!({ "every": 300 }));
+    assert_eq!(world.after(2), ["ac", "de", ""]);
+    world.end('c', false);
+    assert_eq!(world.after(2)[0], "a");
+    assert_eq!(world.after(300)[0], "ac");
+    world.end('a', false);
+    assert_eq!(world.after(2)[0], "cb");
+    "bc".chars().for_each(|name| world.end(name, false));
+    assert_eq!(world.after(LONG_SECONDS)[0], "ca");
+}
+
+#[test]
+fn frequent_schedules_that_fill_a_node_delay_a_nightly_one_by_an_hour() {
+    let mut world = World::new(["abc", "", ""]);
+    for name in "bc".chars() {
+        world.schedule(name, json!({ "last": 1 }), json!({ "every": 600 }));
+    }
+    let nightly = (0..200).filter(|_| {
+        "abc".chars().for_each(|name| world.end(name, false));
+        world.after(600)[0].contains('a')
+    });
+    assert_eq!(Vec::from_iter(nightly), [0, 149]);
 }

@@ -71,21 +71,6 @@ export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
     },
   });
 
-export const backupScheduleAction = (of: Subject, old?: Api['BackupSchedule']): Action => ({
-  label: 'Schedule backups',
-  title: `Schedule backups of ${of.name}`,
-  role: 'admin',
-  text: KEEPING,
-  fields: [{ ...repositoryField(), value: old?.job.location }, ...keepFields(old?.keep ?? { daily: 7, weekly: 4 })],
-  plan: (v) =>
-    call<'NewBackupSchedule'>(
-      ['backup', 'schedule', of.name, flag('to', v.repository), keepFlags(v), ofVolume(of)],
-      'PUT',
-      '/v1/backups/schedules',
-      { job: { name: of.name, vm: of.kind === 'vm', location: v.repository }, keep: keepOf(v) },
-    ),
-});
-
 export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action => ({
   label: 'Clone',
   title: `Clone ${name}${snapshot ? ` as of ${snapshot}` : ''}`,

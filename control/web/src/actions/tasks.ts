@@ -9,7 +9,9 @@ import { CODES, namesOf } from './parts';
 export const cancelAction = (task: Task): Action => ({
   label: 'Cancel task',
   title: `Cancel “${task.title}”`,
-  role: ['drill', 'add-disk', 'forget-backup', 'connect-repository'].includes(task.kind) ? 'admin' : 'operator',
+  role: ['drill', 'add-disk', 'forget-backup', 'connect-repository', 'scheduled-backup'].includes(task.kind)
+    ? 'admin'
+    : 'operator',
   applies: isOpen(task) && !task.cancelled,
   danger: true,
   text: 'Its partial results are removed.',

@@ -17,7 +17,10 @@ const cause = computed(() =>
   JSON.stringify([
     backupSettings.value,
     base.value,
-    tasks.value.filter((task) => task.kind.includes('backup') && task.ended).map((task) => task.number),
+    // The settings have the runs of schedules.
+    tasks.value
+      .filter((task) => task.kind.includes('backup') && task.kind !== 'scheduled-backup' && task.ended)
+      .map((task) => task.number),
   ]),
 );
 

@@ -1,10 +1,11 @@
 // All backups, also of what was deleted, with their schedules and repositories.
 
 import { computed } from '@preact/signals';
-import { backupActions, backupScheduleAction, connectAction, repositoryActions } from '../actions/history';
+import { backupRuleAction, backupScheduleAction } from '../actions/backup-schedules';
+import { backupActions, connectAction, repositoryActions } from '../actions/history';
 import { namesOf } from '../actions/parts';
 import { useBackups } from '../api/backups';
-import { bytes, count, matcher, scheduleText, shortDate } from '../format';
+import { bytes, capital, count, matcher, scheduleText, shortDate, timingText } from '../format';
 import { ActionButton, Menu, menuColumn } from '../forms/menu';
 import { OpenTasks } from '../forms/open-tasks';
 import { parameter } from '../router';
@@ -39,6 +40,7 @@ const COLUMNS: Column<Backup>[] = [
 
 const OF_SCHEDULES: Column<Api['BackupSchedule']>[] = [
   { title: 'Name', cell: ({ job }) => subject(job) },
+  { title: 'Runs', from: 700, cell: (one) => capital(timingText(one)) },
   { title: 'Keeps', from: 500, cell: ({ keep }) => scheduleText(keep) },
   { title: 'Repository', from: 900, cell: ({ job }) => job.location },
   {
@@ -79,6 +81,20 @@ export function Repositories() {
         />
       )}
     </Card>
+  );
+}
+
+function Rule({ location }: { location: string }) {
+  const rule = backupSettings.value?.rules?.find((one) => one.location === location);
+  const except = rule?.except?.length ? ` Leaves out ${rule.except.join(', ')}.` : '';
+  return (
+    <Item
+      icon="backup"
+      title={`All VMs to ${location}`}
+      text={rule ? `Runs ${timingText(rule)}, and keeps ${scheduleText(rule.keep)}.${except}` : 'No schedule'}
+    >
+      <ActionButton action={backupRuleAction(location, rule)} />
+    </Item>
   );
 }
 
@@ -135,7 +151,7 @@ export function BackupList() {
           <Empty
             icon="backup"
             title={errors.length ? 'No backups could be listed' : 'No backups yet'}
-            text="Select VMs to back them up now, or give each a schedule."
+            text="Select VMs to back them up now, or schedule all of them below."
           >
             <a class="button" href="#/vms">
               Show VMs
@@ -145,16 +161,19 @@ export function BackupList() {
           <Loading />
         )}
       </Card>
-      {schedules.length > 0 && (
-        <Card flush title="Schedules">
+      <Card flush title="Schedules">
+        {repositories.value.map((one) => (
+          <Rule key={one} location={one} />
+        ))}
+        {schedules.length > 0 && (
           <Table
             label="Schedules"
             rows={schedules}
             columns={OF_SCHEDULES.concat(may('admin') ? SCHEDULE_MENU : [])}
             id={({ job }) => JSON.stringify(job)}
           />
-        </Card>
-      )}
+        )}
+      </Card>
     </Page>
   );
 }

@@ -2,16 +2,11 @@
 
 import { Fragment } from 'preact';
 import type { Action } from '../actions/action';
-import {
-  backupActions,
-  backupScheduleAction,
-  historyActions,
-  snapshotActions,
-  snapshotsPath,
-} from '../actions/history';
+import { backupScheduleAction } from '../actions/backup-schedules';
+import { backupActions, historyActions, snapshotActions, snapshotsPath } from '../actions/history';
 import { useBackups } from '../api/backups';
 import { useGet } from '../api/client';
-import { bytes, capital, date, duration, now, scheduleText, shortDate } from '../format';
+import { bytes, capital, date, duration, now, scheduleText, shortDate, timingText } from '../format';
 import { ActionButton, menuColumn } from '../forms/menu';
 import { backupSettings } from '../state';
 import type { Api, Subject } from '../types';
@@ -127,7 +122,7 @@ export function Timeline({ of }: { of: Subject }) {
       }),
     ),
   ].sort((a, b) => b.time - a.time);
-  const keeps = (keep: Api['Schedule'] = {}) => (scheduleText(keep) ? `Keeps ${scheduleText(keep)}` : 'No schedule');
+  const keeps = (keep: Api['Retention'] = {}) => (scheduleText(keep) ? `Keeps ${scheduleText(keep)}` : 'No schedule');
   return (
     <>
       <Notice tone="warn" text={[error ?? [], errors].flat().join('\n')} />
@@ -144,7 +139,7 @@ export function Timeline({ of }: { of: Subject }) {
               icon="backup"
               tone={one?.last?.error ? 'bad' : undefined}
               title="Backups"
-              text={one?.last?.error ?? keeps(one?.keep)}
+              text={one?.last?.error ?? keeps(one?.keep) + (one ? `; runs ${timingText(one)}` : '')}
             >
               <ActionButton action={backupScheduleAction(of, one)} />
             </Item>

@@ -32,6 +32,7 @@ function subjects({ vms, volumes, tasks, status }, repository) {
     defineAction: [[vms[0], SECRET, {}]],
     historyActions: both(),
     backupScheduleAction: both(),
+    backupRuleAction: each(repository),
     cloneAction: both(),
     limitAction: both(),
     snapshotActions: both('first'),

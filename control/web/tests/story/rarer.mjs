@@ -52,6 +52,13 @@ export async function backups({ admin, cluster }) {
   await admin.go('vms/copy/history');
   await admin.act('Schedule backups');
   await admin.sees('Keeps 7 daily, 4 weekly');
+  await admin.go('backups');
+  await admin.act('Schedule all VMs', {
+    'Time zone': 'Asia/Kolkata',
+    'Monthly ones to keep': '12',
+    'VMs to leave out': 'copy',
+  });
+  await admin.sees('Runs at 02:00 Asia/Kolkata, and keeps 7 daily, 4 weekly, 12 monthly. Leaves out copy.');
   await admin.go('settings/repositories');
   await admin.choose(`${cluster.dir}/backups`, 'Disconnect', { 'Type “disconnect” to confirm': 'disconnect' });
   await admin.sees('No backup repository yet');

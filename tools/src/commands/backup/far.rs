@@ -7,9 +7,9 @@ use unibody_client::{Client, Target};
 use unibody_jobs::Caller;
 use unibody_jobs::backup::{Access, Backup, ListBackups, Stored, is_vm, without_local_time};
 use unibody_jobs::task::{Files, Remote};
-use unibody_state::{BackupJob, Secret};
+use unibody_state::Secret;
 
-use super::{BackupArgs, BackupCommand, report_list, report_restore, report_run, report_verify, schedule};
+use super::{BackupArgs, BackupCommand, report_list, report_restore, report_run, report_verify};
 use crate::commands::detach::DetachArgs;
 use crate::output::Out;
 
@@ -33,9 +33,7 @@ impl<'a> Far<'a> {
             Verify { detach, .. } | Forget { detach, .. } | Prune { detach } => (*detach, detach.detach),
             Connect => (DetachArgs::default(), true),
             List { .. } => (DetachArgs::default(), false),
-            Schedule(new) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
-                (DetachArgs::default(), false)
-            }
+            Schedule(new) if new.sets() => (DetachArgs::default(), false),
             Schedule(_) | Disconnect | Scheduled { .. } => return Ok(None),
         };
         let Some(client) = detach.cluster(&args.node)? else {
@@ -148,15 +146,7 @@ impl<'a> Far<'a> {
             BackupCommand::Connect => self
                 .connect()
                 .and_then(|()| quietly(json!({ "connected": self.location }))),
-            BackupCommand::Schedule(new) => schedule(&target, self.args, new, out, |name| {
-                let vm = is_vm(&target, name, volume)?;
-                self.connect()?;
-                Ok(BackupJob {
-                    name: name.to_owned(),
-                    vm,
-                    location: self.location.clone(),
-                })
-            }),
+            BackupCommand::Schedule(new) => new.run(&target, self.args, out, || self.connect()),
             BackupCommand::Disconnect | BackupCommand::Scheduled { .. } => {
                 unreachable!("they open no repository for a user")
             }

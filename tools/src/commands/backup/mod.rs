@@ -1,6 +1,7 @@
 //! `unibody backup`: backups of VMs and volumes in restic repositories.
 
 mod far;
+mod schedule;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,14 +11,14 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Target;
-use unibody_client::backups::{BackupSettings, STOP_TIMEOUT, UNPRUNED};
+use unibody_client::backups::{STOP_TIMEOUT, UNPRUNED};
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
     Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored, Verified,
-    VerifyBackups, connect, prepare_schedule, prune, prune_scheduled, run_scheduled,
+    VerifyBackups, connect, prune, prune_scheduled, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
-use unibody_state::{BackupJob, BackupSchedule, Schedule};
+use unibody_state::BackupSchedule;
 
 use super::layout::LayoutArgs;
 use crate::commands::detach::DetachArgs;
@@ -77,8 +78,8 @@ enum BackupCommand {
         #[command(flatten)]
         detach: DetachArgs,
     },
-    /// Back up regularly, and keep a given number of backups of each kind. Without a number, show schedules and their last runs.
-    Schedule(ScheduleArgs),
+    /// Back up regularly, and keep a given number of backups of each kind. Without flags, show schedules and their last runs.
+    Schedule(schedule::ScheduleArgs),
     /// Remove a backup from its repository, and free its space.
     Forget {
         /// NAME@WHEN, as for restore. It must name only one.
@@ -102,24 +103,6 @@ enum BackupCommand {
         #[arg(long)]
         prune: bool,
     },
-}
-
-#[derive(Args)]
-struct ScheduleArgs {
-    /// The VM or volume.
-    name: Option<String>,
-    /// How many hourly backups to keep.
-    #[arg(long, value_name = "N", requires = "name")]
-    hourly: Option<u16>,
-    /// How many daily backups to keep.
-    #[arg(long, value_name = "N", requires = "name")]
-    daily: Option<u16>,
-    /// How many weekly backups to keep.
-    #[arg(long, value_name = "N", requires = "name")]
-    weekly: Option<u16>,
-    /// Remove the schedule. Its backups stay.
-    #[arg(long, requires = "name", conflicts_with_all = ["hourly", "daily", "weekly"])]
-    off: bool,
 }
 
 fn parse_percent(text: &str) -> Result<u8, &'static str> {
@@ -284,8 +267,8 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
         }
         BackupCommand::Schedule(new) => {
             let target = args.node.target()?;
-            schedule(&target, &args, new, out, |name| {
-                prepare_schedule(&access()?, name, volume, &target, caller)
+            new.run(&target, &args, out, || {
+                connect(&access()?, &target, caller).map(drop)
             })
         }
         BackupCommand::Connect => {
@@ -388,100 +371,6 @@ fn list_text(backups: &[Backup]) -> String {
     }
 }
 
-/// `unibody backup schedule`. `prepare` connects the repository, and says what a name stands for.
-fn schedule(
-    target: &Target,
-    args: &BackupArgs,
-    new: &ScheduleArgs,
-    out: Out,
-    prepare: impl FnOnce(&str) -> Result<BackupJob>,
-) -> Result<()> {
-    let given = args.repository.place().given()?;
-    let settings = || {
-        let mut settings = target.backup_settings()?;
-        settings.schedules.retain(|BackupSchedule { job, .. }| {
-            new.name.as_ref().is_none_or(|name| *name == job.name)
-                && given.as_ref().is_none_or(|given| *given == job.location)
-                && !(args.volume && job.vm)
-        });
-        anyhow::Ok(settings)
-    };
-    let old = settings()?.schedules;
-    match &new.name {
-        Some(name) if new.off => {
-            ensure!(
-                !old.is_empty(),
-                "{name} has no such schedule: see `unibody backup schedule`"
-            );
-            // The VM or volume may be gone.
-            let vm = old.iter().any(|old| old.job.vm);
-            for old in old.into_iter().filter(|old| old.job.vm == vm) {
-                target.schedule_backups(old.job, Schedule::default())?;
-            }
-        }
-        Some(name) if new.hourly.or(new.daily).or(new.weekly).is_some() => {
-            let job = prepare(name)?;
-            let old = old
-                .iter()
-                .find(|old| old.job == job)
-                .map(|old| old.keep)
-                .unwrap_or_default();
-            let keep = Schedule {
-                hourly: new.hourly.unwrap_or(old.hourly),
-                daily: new.daily.unwrap_or(old.daily),
-                weekly: new.weekly.unwrap_or(old.weekly),
-            };
-            target.schedule_backups(job, keep)?;
-        }
-        Some(_) if old.is_empty() && given.is_some() && !out.json => {
-            bail!(
-                "there is no such schedule. To make one, say how many backups to keep, for example --daily 7"
-            )
-        }
-        _ => {}
-    }
-    let settings = settings()?;
-    out.done(schedules_text(&settings).trim_end(), &json!(settings))
-}
-
-fn schedules_text(settings: &BackupSettings) -> String {
-    let row = |BackupSchedule { job, keep, last }: &BackupSchedule| {
-        let last = last.as_ref().map_or("not yet".into(), |last| match &last.error {
-            Some(error) => format!("{} FAILED: {error}", local_time(last.time)),
-            None => local_time(last.time),
-        });
-        let of = if job.vm { "VM" } else { "volume" };
-        let mut row = vec![job.name.clone(), of.into(), job.location.clone()];
-        row.extend(keep.periods().map(|(_, count)| count.to_string()));
-        row.push(last);
-        row
-    };
-    let rows: Vec<_> = settings.schedules.iter().map(row).collect();
-    let text = match rows.is_empty() {
-        true => "no schedules".into(),
-        false => output::table(
-            &[
-                "NAME",
-                "OF",
-                "REPOSITORY",
-                "HOURLY",
-                "DAILY",
-                "WEEKLY",
-                "LAST RUN",
-            ],
-            &rows,
-        ),
-    };
-    match settings.repositories.is_empty() {
-        true => text,
-        false => format!(
-            "{}\nknown repositories: {}",
-            text.trim_end(),
-            settings.repositories.join(", ")
-        ),
-    }
-}
-
 /// A run that a node has started. See `unibody_control::volumes::backups`.
 fn scheduled(target: &Target, only_prunes: bool, caller: &Caller) -> Result<()> {
     let mut line = String::new();
@@ -499,7 +388,8 @@ fn scheduled(target: &Target, only_prunes: bool, caller: &Caller) -> Result<()> 
     if only_prunes {
         return prune_scheduled(&schedule.job.location, target, caller);
     }
-    if !run_scheduled(&schedule.job, target, caller)? {
+    let (_, is_unpruned) = run_scheduled(&schedule.job, target, caller)?;
+    if is_unpruned {
         writeln!(std::io::stdout(), "{UNPRUNED}")?;
     }
     Ok(())

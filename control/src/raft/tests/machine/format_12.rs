@@ -5,7 +5,7 @@ use unibody_dataplane::ids::{DiskUuid, Generation, Version};
 use unibody_state::fixtures::{add_disk, attach, create_volume};
 use unibody_state::{
     BackupCommand, BackupJob, BackupRepository, BackupRun, Command, Keep, Named, NodeId, Part, Period, Point,
-    Purpose, Schedule, SnapshotCommand,
+    Purpose, Retention, Schedule, SnapshotCommand,
 };
 
 use super::{add_node, check_golden_files};
@@ -127,9 +127,9 @@ fn backups() -> [BackupCommand; 5] {
         vm: false,
         location: "/a".into(),
     };
-    let keep = Schedule {
+    let keep = Retention {
         daily: 7,
-        ..Schedule::default()
+        ..Retention::default()
     };
     let run = BackupRun {
         time: 4000,
@@ -139,7 +139,11 @@ fn backups() -> [BackupCommand; 5] {
         connect("/a"),
         connect("/b"),
         BackupCommand::Disconnect("/b".into()),
-        BackupCommand::Schedule { job: job(), keep },
+        BackupCommand::Schedule {
+            job: job(),
+            keep,
+            when: Default::default(),
+        },
         BackupCommand::Ran { job: job(), run },
     ]
 }
