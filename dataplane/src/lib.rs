@@ -15,6 +15,7 @@ pub mod gate;
 pub mod geometry;
 pub mod history;
 pub mod ids;
+pub mod ledger;
 pub mod memory;
 mod messages;
 pub mod mirror;

@@ -12,6 +12,7 @@ use crate::config::{Base, Outcome, Proposal, VolumeConfig};
 use crate::disk::Disk;
 use crate::frontend::{Queue, Return};
 use crate::ids::{BootId, DiskIndex, DiskUuid, Generation, NodeId, PowerId, Version, VolumeId, VolumeIndex};
+use crate::memory::Arena;
 use crate::mirror::{Correction, Divergence, Verification};
 use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
@@ -54,6 +55,8 @@ pub(crate) enum Command {
     DropChunks(DiskIndex, Vec<ChunkRef>, Generation),
     /// Which replicas the control state counts as in sync.
     TellStanding(DiskIndex, Vec<(ChunkRef, u32)>),
+    /// Dropped if the disk is no longer in this boot.
+    Ledger(DiskUp, Box<LedgerRequest>),
     /// How many extents each replica takes.
     Extents(DiskIndex, mpsc::Sender<Vec<(ChunkRef, u32)>>),
     AddVolume(VolumeIndex, VolumeConfig, Vec<DiskUp>),
@@ -90,6 +93,15 @@ pub(crate) enum Command {
     Status(mpsc::Sender<ShardStatus>),
     StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
     Stop,
+}
+
+/// A request of a control thread to a store.
+pub(crate) struct LedgerRequest {
+    pub(crate) header: Header,
+    pub(crate) request: Request,
+    /// The memory of its payload, which goes back with the reply.
+    pub(crate) buffer: Arena,
+    pub(crate) reply: mpsc::Sender<(Reply, Arena)>,
 }
 
 /// A cut for a snapshot. If the volume cannot be cut, or ends, the senders are dropped.

@@ -4,6 +4,7 @@
 //! through its mailbox, and get [`Event`]s back. None of this is on the path of a guest's request.
 
 mod disks;
+mod ledger;
 mod links;
 mod snapshots;
 mod verifier;
@@ -18,6 +19,7 @@ pub use crate::ids::{DISKS_MAX, DiskIndex, VOLUMES_MAX, VolumeIndex};
 pub use crate::messages::{DiskService, DiskUp, Event, Pass, QueueKey, Rehearsal, Verified};
 pub use crate::status::{DeviceWork, LinkStatus, ReactorStats, ShardStatus};
 pub use crate::wire::lane::Lane;
+pub use ledger::LedgerPort;
 pub use snapshots::{CutError, Cutter, Inspector};
 pub use verifier::Verifier;
 pub use volumes::Removed;

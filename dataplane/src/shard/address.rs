@@ -22,6 +22,8 @@ pub(super) struct Address {
 impl Address {
     /// For requests whose answer is ignored.
     pub(super) const NOBODY: store::Tag = store::Tag(u64::MAX);
+    /// For the request of a ledger's writer. Only `NOBODY` is higher.
+    pub(super) const LEDGER: u64 = u64::MAX - 1;
     const LINK: u64 = 1 << 63;
 
     pub(super) fn pack(self) -> u64 {

@@ -29,6 +29,7 @@ impl Shard {
                     served.store.tell_standing(replicas);
                 }
             }
+            Command::Ledger(disk, request) => self.begin_ledger_request(disk, request),
             Command::Extents(disk, reply) => {
                 let served = self.local_disks.store(disk);
                 let extents = served.map_or(Vec::new(), |served| served.store.extents().collect());

@@ -9,8 +9,8 @@ use super::Shard;
 use super::address::Address;
 use crate::disk::{Disk, Io, Token};
 use crate::ids::{BootId, DISKS_MAX, DiskIndex, Generation};
-use crate::messages::{DiskService, DiskUp, Event};
-use crate::replica::ChunkRef;
+use crate::messages::{DiskService, DiskUp, Event, LedgerRequest};
+use crate::replica::{ChunkRef, Reply};
 use crate::status::DeviceWork;
 use crate::store::{self, Position, Store};
 
@@ -39,6 +39,8 @@ pub(super) struct Served {
     drops: VecDeque<(ChunkRef, Generation)>,
     /// The store was called since its batch was last closed.
     pub(super) touched: bool,
+    /// The request of the ledger's writer that the store has not answered.
+    ledger: Option<Box<LedgerRequest>>,
     /// Why the disk failed. It is removed when its last I/O has ended.
     ending: Option<String>,
     closed: bool,
@@ -191,6 +193,7 @@ impl Shard {
                     direct_from: 0,
                     drops: VecDeque::new(),
                     touched: false,
+                    ledger: None,
                     ending: None,
                     closed: false,
                     closing: None,
@@ -231,6 +234,31 @@ impl Shard {
                 *local_disk = LocalDisk::Absent;
                 reply.send(Some(Position::default())).ok();
             }
+        }
+    }
+
+    pub(super) fn begin_ledger_request(&mut self, disk: DiskUp, asked: Box<LedgerRequest>) {
+        let served = self.local_disks.store_mut(disk.index);
+        if let Some(served) = served.filter(|served| served.boot == disk.boot && served.ledger.is_none()) {
+            let LedgerRequest { header, request, .. } = **served.ledger.insert(asked);
+            served.store.submit(
+                store::Tag(Address::LEDGER),
+                header,
+                request,
+                &mut self.work.store_effects,
+            );
+            self.apply_store(disk.index);
+            self.touch(disk.index);
+        }
+    }
+
+    pub(super) fn end_ledger_request(&mut self, disk: DiskIndex, reply: Reply) {
+        if let Some(asked) = self
+            .local_disks
+            .store_mut(disk)
+            .and_then(|served| served.ledger.take())
+        {
+            asked.reply.send((reply, asked.buffer)).ok();
         }
     }
 

@@ -375,11 +375,10 @@ impl Shard {
                         Err(Busy) => served.waiting.push_back((token, io)),
                     }
                 }
-                store::Effect::Reply {
-                    tag: Address::NOBODY, ..
-                } => {}
-                store::Effect::Reply { tag, ref mut reply } => self.reply(tag.0, replace(reply, Reply::Done)),
-                _ => self.store_ended(disk, effect),
+                store::Effect::Reply { tag, ref mut reply } if tag.0 < Address::LEDGER => {
+                    self.reply(tag.0, replace(reply, Reply::Done))
+                }
+                _ => self.apply_rare_effect(disk, effect),
             }
         }
         effects.clear();
@@ -388,9 +387,13 @@ impl Shard {
 
     #[cold]
     #[inline(never)]
-    fn store_ended(&mut self, disk: DiskIndex, effect: &store::Effect) {
+    fn apply_rare_effect(&mut self, disk: DiskIndex, effect: &store::Effect) {
         match *effect {
-            store::Effect::Io { .. } | store::Effect::Reply { .. } => unreachable!("the caller applies it"),
+            store::Effect::Io { .. } => unreachable!("the caller applies it"),
+            store::Effect::Reply {
+                tag: Address::NOBODY, ..
+            } => {}
+            store::Effect::Reply { ref reply, .. } => self.end_ledger_request(disk, reply.clone()),
             store::Effect::Forgot => self.tell(Event::Distrusted(disk)),
             store::Effect::Failed(reason) => {
                 if let Some(served) = self.local_disks.store_mut(disk) {

@@ -44,6 +44,7 @@ pub mod fuzz;
 mod install;
 mod journal;
 pub mod layout;
+mod ledger;
 mod links;
 mod load;
 mod log;
@@ -295,7 +296,7 @@ impl Store {
         quiet && !self.journal.pending() && self.checkpoint.idle()
     }
 
-    /// The replicas held, without those that are being dropped.
+    /// The replicas held, without the ledger and those that are being dropped.
     pub fn chunks(&self) -> impl Iterator<Item = crate::replica::ChunkRef> {
         let live = |chunk: &&tables::Chunk| chunk.entry.state == ChunkState::Live;
         self.tables
@@ -303,6 +304,7 @@ impl Store {
             .iter()
             .filter(live)
             .map(|chunk| chunk.entry.chunk)
+            .filter(|chunk| chunk.key.volume != crate::ledger::VOLUME)
     }
 
     /// How many extents each replica takes.

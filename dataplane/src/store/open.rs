@@ -62,6 +62,8 @@ const DAMAGE_MAX: usize = 1000;
 pub struct OpenReport {
     /// The disk had been closed.
     pub clean: bool,
+    /// The position before this opening.
+    pub found: Position,
     /// The id of the previous boot.
     pub previous_boot: BootId,
     /// The power cycle of the previous boot.
@@ -277,6 +279,7 @@ impl Store {
         }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
         let mut report = OpenReport {
+            found,
             clean: loaded.header.clean,
             previous_boot: BootId(loaded.header.boot),
             previous_power: PowerId(loaded.header.power),

@@ -9,6 +9,7 @@ mod epochs;
 mod fixture;
 mod golden;
 mod lazy;
+mod ledger;
 mod limits;
 mod log;
 mod loss_mark;
