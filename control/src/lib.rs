@@ -2,6 +2,7 @@
 //!
 //! * `agent`: reconciles the disks and volumes of a node with the state; `disks`: formats and opens one disk
 //! * `state_store`, `raft`: where the state is kept, for a node by itself and for a cluster
+//! * `ledger`: its copy on each data disk; `rescue`: makes the directories of nodes from those
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
 //! * `duties`: its background loops; `relay`: its streams to VMs; `failure`: why a request to it has failed
@@ -26,11 +27,13 @@ mod error;
 mod failure;
 pub mod health;
 mod history;
+pub mod ledger;
 mod network;
 mod program;
 pub mod raft;
 mod random;
 mod relay;
+pub mod rescue;
 mod signals;
 mod size;
 mod spawn;

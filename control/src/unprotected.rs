@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_client::text::size;
-use unibody_state::{FORMAT_WITH_KEYS, Nic, NodeId, State};
+use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_RECOVERY, Nic, NodeId, State};
 
 /// Most names in one line.
 const NAMES_MAX: usize = 5;
@@ -43,6 +43,19 @@ pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<
         format!("former contents may remain, unencrypted, in {bytes} of free space ({names}): wait until it is erased in the background")
     });
     plain.into_iter().chain(unerased).collect()
+}
+
+/// Asks for the recovery key, until the present one was exported.
+pub(crate) fn recovery_key(state: &State) -> Option<String> {
+    let why = match state.recovery.key {
+        _ if state.format < FORMAT_WITH_RECOVERY || state.recovery.is_outdated => return None,
+        None => "without a recovery key, the data disks can not be used if the nodes' directories are lost",
+        Some(key) if key < state.keys.rotation() => "the recovery key is older than the cluster's secret",
+        Some(_) => return None,
+    };
+    Some(format!(
+        "{why}: run `unibody cluster recovery-key > FILE`, and keep the file elsewhere"
+    ))
 }
 
 /// All of a cluster but its disks.
@@ -86,5 +99,5 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
         networks(false, false).map(|names| format!("bridged networks are neither encrypted nor bound to addresses ({names}): run `unibody network edit NAME --strict on`, or use a VLAN for each group of guests")),
         some_of(unlisted.map(|(name, _)| name)).map(|names| format!("some guests can use any IP address in a strict bridged network ({names}): list their `addresses` with `unibody vm edit NAME`")),
     ];
-    all.into_iter().flatten().collect()
+    all.into_iter().flatten().chain(recovery_key(state)).collect()
 }

@@ -24,6 +24,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("disk_image", disk_image),
     ("disk_spec", disk_spec),
     ("journal_block", unibody_dataplane::store::fuzz::journal_block),
+    ("ledger", unibody_control::ledger::fuzz_ledger),
     ("record", unibody_dataplane::store::fuzz::record),
     ("superblock", unibody_dataplane::store::fuzz::superblock),
     ("vm_spec", unibody_vmm_adapter::fuzz_spec),

@@ -65,7 +65,7 @@ enum Command {
     History(history::HistoryArgs),
     /// List what happened in the cluster: lost nodes, failed disks, moved VMs, requests.
     Events(events::EventsArgs),
-    /// Show and change the settings of the cluster, ask its balancer, or upgrade it.
+    /// Show and change the settings of the cluster; upgrade it, shut it down, or rescue it.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Format, check, list, add, fail, return and replace disks.
@@ -78,6 +78,8 @@ enum Command {
     Snapshot(snapshot::SnapshotArgs),
     /// Back up VMs and volumes to a restic repository; list, verify, schedule and restore backups.
     Backup(backup::BackupArgs),
+    /// Keep copies of another site's VMs from their backups, test them, and fail over.
+    Standby(commands::standby::StandbyArgs),
     /// Import, list and delete the images that VMs and volumes are cloned from.
     Image(image::ImageArgs),
     /// Create, list, change and delete the networks of VMs.
@@ -160,6 +162,7 @@ fn main() -> ExitCode {
         Command::Volume(command) => volume::run(command, out),
         Command::Snapshot(args) => snapshot::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Backup(args) => backup::run(args, out).map(|()| ExitCode::SUCCESS),
+        Command::Standby(args) => commands::standby::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Image(args) => image::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Network(args) => network::run(args, out).map(|()| ExitCode::SUCCESS),
         Command::Vm(args) => vm::run(args, out).map(|()| ExitCode::SUCCESS),

@@ -52,6 +52,15 @@ pub struct ClusterStatus {
     /// Why a failure domain may not fail, for each that may not. Empty if any one may. Null for a single node.
     #[serde(default)]
     pub risks: Option<BTreeMap<String, Vec<String>>>,
+    /// Identifies the cluster in its backups. Absent until all nodes support standbys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
+    /// The shutdown of the cluster, until it resumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown: Option<crate::recovery::ShutdownStatus>,
+    /// The copies of other sites' VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<crate::standby::StandbySummary>,
 }
 
 /// The space of all disks, bytes.

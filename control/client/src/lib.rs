@@ -1,7 +1,7 @@
 //! What a program needs to talk to a node: the JSON of the API and of the control socket, and the connections.
 //!
 //! * [`Target`]: the client for both kinds of node; [`Client`]: what only a cluster can do
-//! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `local_request`: requests and answers of a cluster's API
+//! * `api`, `access`, `alerts`, `live`, `tasks`, `drills`, `moves`, `recovery`, `standby`, `local_request`: requests and answers of a cluster's API
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters` and `backlog`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `room`: how much data the disks can still take; `calendar`: when a schedule of backups runs, and which it keeps
@@ -21,6 +21,7 @@ pub mod child;
 mod cluster;
 pub mod connection;
 pub mod counters;
+mod disaster;
 pub mod drills;
 pub mod guest_password;
 pub mod layout;
@@ -28,11 +29,13 @@ pub mod live;
 pub mod local_request;
 pub mod moves;
 mod problem;
+pub mod recovery;
 pub mod replicas;
 pub mod room;
 pub mod salvage;
 pub mod snapshots;
 pub mod socket;
+pub mod standby;
 pub mod status;
 mod target;
 pub mod tasks;

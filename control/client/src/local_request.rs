@@ -104,6 +104,11 @@ pub enum LocalRequest {
         /// The VLAN, if frames are to be tagged.
         vlan: Option<u16>,
     },
+    /// Wait briefly until a disk of the node has so many changes in its ledger. The answer is whether one has. Nodes ask this.
+    AwaitLedger {
+        /// The number of changes.
+        count: u64,
+    },
     /// Report the node's scheduled backups, and let them go on. The leader asks this.
     Backups {
         /// The ticket in the node's last answer. With any other, the request only reports.
@@ -119,7 +124,7 @@ impl LocalRequest {
         use LocalRequest::*;
         match self {
             Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet => true,
-            Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } => true,
+            Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } | AwaitLedger { .. } => true,
             Vm { act, .. } => matches!(act, VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. }),
             // It renews a lease, which is safe to repeat.
             Backups { start, .. } => start.is_none(),

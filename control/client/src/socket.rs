@@ -60,6 +60,8 @@ pub enum Request {
     Status,
     /// Create a volume, and serve it if a socket is given.
     VolumeCreate(VolumeSpec),
+    /// Export the recovery key: [`crate::recovery::ExportedKey`].
+    RecoveryKey(crate::recovery::KeyExport),
     /// Serve an existing volume.
     VolumeServe(VolumeSpec),
     /// Enlarge a volume.

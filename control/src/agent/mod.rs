@@ -45,6 +45,7 @@ use unibody_state::{FORMAT_WITH_LOGS, NodeId};
 use volumes::Volumes;
 
 use crate::error::NodeError;
+use crate::ledger::Ledgers;
 use crate::spawn::forward;
 use crate::state_store::{Follower, StateStore, View};
 
@@ -87,6 +88,7 @@ pub(crate) struct Agent {
     pub(crate) disks: Disks,
     pub(crate) volumes: Volumes,
     pub(crate) notices: Notices,
+    pub(crate) ledgers: Ledgers,
     /// The state with which the agent was last reconciled.
     pub(crate) view: Arc<View>,
     /// The state includes everything that was committed before this process started, and the disks are being opened.
@@ -127,6 +129,7 @@ impl Agent {
                 inputs: sender,
             },
             notices: Notices::default(),
+            ledgers: Ledgers::default(),
             view,
             is_current: false,
             follower: Follower::default(),
@@ -254,6 +257,7 @@ impl Agent {
         }
         self.disks.follow(context, &view);
         self.disks.reconcile(context, state);
+        self.disks.update_ledgers(context, &view.state, &self.ledgers);
         if self
             .disks
             .catch_up(context, &view.state, self.is_current, &self.notices)
@@ -329,6 +333,7 @@ impl Agent {
         let mut notices = self.notices.list();
         notices.extend_from_slice(&self.limits.notices);
         notices.extend(self.disks.without_log(state));
+        notices.extend(self.ledgers.notices());
         notices.extend(crate::volumes::verify::notices(state, self.context.me));
         NodeStatus {
             disks: self.disks.status(state, shards),
@@ -364,6 +369,7 @@ impl Agent {
         is_hopeless: impl Fn() -> bool,
     ) -> Result<(), NodeError> {
         let end = Instant::now() + timeout;
+        self.ledgers.close();
         self.volumes.detach_all(&self.context);
         while self.volumes.has_attachments() && Instant::now() < end && !is_hopeless() {
             self.is_tick_due();

@@ -15,6 +15,7 @@ use crate::volumes::backups::is_overdue;
 /// The kinds that alerts treat differently from others.
 pub(crate) const MAINTENANCE: &str = "node-maintenance";
 pub(crate) const UNAVAILABLE: &str = "data-unavailable";
+const SHUTDOWN: &str = "shutdown";
 /// Most names in one text, and most VMs that have a condition each.
 const NAMES_MAX: usize = 5;
 
@@ -40,7 +41,8 @@ fn condition(
 
 /// All conditions, the worst first. `advice` is what the status warns of beyond them.
 pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, now: u64) -> Vec<Condition> {
-    let mut all = Vec::from_iter((!status.confirmed).then(|| no_majority(&status.node)));
+    let mut all = Vec::from_iter(of_shutdown(status));
+    all.extend((!status.confirmed).then(|| no_majority(&status.node)));
     for node in status.nodes.iter().filter(|node| !node.alive) {
         let (name, kind) = (
             &node.name,
@@ -90,6 +92,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
     all.extend(of_nodes(status).into_iter().map(by_node));
     all.extend(of_losses(status));
     all.extend(of_vms(status));
+    all.extend(of_standbys(status));
     all.extend(of_backlogs(status.volumes.iter().map(|one| &one.volume)));
     all.extend(of_backups(state, now).into_iter().chain(of_settings(state, now)));
     all.extend((!advice.is_empty()).then(|| {
@@ -101,6 +104,13 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
             advice.join(". Also, "),
         )
     }));
+    if status.shutdown.is_some() {
+        // Machines and their disks are expected to go.
+        let expected = ["no-majority", "node-lost", UNAVAILABLE];
+        for one in all.iter_mut().filter(|one| expected.contains(&&*one.kind)) {
+            one.parent = Some(SHUTDOWN.into());
+        }
+    }
     for one in &mut all {
         one.acknowledged = state.alerts.acknowledged.contains(&one.key);
     }
@@ -117,6 +127,33 @@ pub(crate) fn no_majority(node: &str) -> Condition {
         format!("Node {node} reaches no majority of the cluster"),
         text,
     )
+}
+
+pub(crate) fn of_shutdown(status: &ClusterStatus) -> Option<Condition> {
+    let text = &status.shutdown.as_ref()?.text;
+    Some(condition(
+        SHUTDOWN,
+        Warning,
+        "",
+        "The cluster is in a shutdown".into(),
+        text,
+    ))
+}
+
+pub(crate) fn of_standbys(status: &ClusterStatus) -> Option<Condition> {
+    let troubled = status
+        .standbys
+        .iter()
+        .filter_map(|one| Some((&one.name, one.problem.as_ref()?)));
+    let (names, problems): (Vec<_>, Vec<_>) = troubled.unzip();
+    let title = format!("Standbys are behind: {}", some_of(&names)?);
+    Some(condition(
+        "standby",
+        Warning,
+        "",
+        title,
+        format!("{}: {}", names[0], problems[0]),
+    ))
 }
 
 fn of_disk(summary: &DiskSummary) -> Vec<Condition> {
@@ -428,9 +465,18 @@ fn of_backups(state: &State, now: u64) -> Option<Condition> {
     ))
 }
 
-/// The conditions of certificates and of alerts themselves. The status has them among its warnings.
+/// The conditions of certificates, of ledgers and of alerts themselves. The status has them among its warnings.
 pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
     let (mut all, outside) = (Vec::new(), certificates::outside(state));
+    if state.recovery.is_outdated {
+        all.push(condition(
+            "ledgers",
+            Critical,
+            "",
+            "The control state is outdated".into(),
+            unibody_state::Recovery::OUTDATED,
+        ));
+    }
     if !outside.is_empty() {
         all.push(condition(
             "certificate",

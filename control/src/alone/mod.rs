@@ -29,7 +29,7 @@ use unibody_client::socket::VolumeSpec;
 use unibody_client::text::chain;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::plane::{Plane, VolumeIndex};
-use unibody_state::{Command, NodeId, State};
+use unibody_state::{Command, NodeId, RecoveryCommand, State};
 
 use crate::agent::{Agent, Cause, IO_TIMEOUT, Mailbox, Setup, Turn};
 use crate::error::NodeError;
@@ -119,6 +119,14 @@ impl Alone {
     /// When an option is wrong, or the control state cannot be used.
     pub fn start(options: Options) -> Result<Self, NodeError> {
         let store = Arc::new(FileStore::open(options.state.as_deref())?);
+        if store.view().state.recovery.key.is_some() {
+            // The node must start even if its directory is full.
+            store.propose(
+                Command::Recovery(RecoveryCommand::Started(crate::random::random())),
+                Box::new(drop),
+            );
+            store.flush();
+        }
         let (plane, events) = Plane::start(&options.cores).map_err(NodeError::Plane)?;
         let agent = Agent::new(Setup {
             me: NodeId::LOCAL,

@@ -63,6 +63,12 @@ impl Handle {
             }
             Request::Snapshots(request) => crate::volumes::snapshots::perform(self, &request).map_err(wrong),
             Request::Backups { request } => crate::volumes::backups::perform(self, request).map_err(wrong),
+            Request::RecoveryKey(_) if self.call(|node| Ok(node.options.state.is_none()))? => Err(wrong(
+                "a recovery key needs a state directory: start the node with --state".into(),
+            )),
+            Request::RecoveryKey(export) => crate::volumes::recovery_key::export(self, export)
+                .map(|key| json!(key))
+                .map_err(wrong),
             Request::DiskAdd { spec } => self.open(move |node| Ok((node.add(&spec)?, None))),
             Request::DiskFail { disk, force } => self
                 .call(move |node| node.fail(&disk, force))
@@ -79,7 +85,16 @@ impl Handle {
                 .call(move |node| node.agent.disks.fault(&disk, &fault))
                 .map(null),
         };
-        value.map(Answer::from)
+        value.inspect(|_| self.await_ledger()).map(Answer::from)
+    }
+
+    /// Gives a ledger the time to get a change before the user builds on it.
+    fn await_ledger(&self) {
+        if let Ok((state, ledgers)) = self.call(|node| Ok((node.state(), node.agent.ledgers.clone())))
+            && state.recovery.is_active()
+        {
+            ledgers.wait(state.recovery.revision().count);
+        }
     }
 }
 

@@ -40,6 +40,18 @@ impl Alone {
             .unprotected
             .extend(crate::unprotected::disks(&status.disks));
         status.notices.extend(self.store.flaw());
+        status.notices.extend(
+            state
+                .recovery
+                .is_outdated
+                .then(|| unibody_state::Recovery::OUTDATED.into()),
+        );
+        status.unprotected.extend(
+            self.options
+                .state
+                .as_ref()
+                .and_then(|_| crate::unprotected::recovery_key(state)),
+        );
         let grown = status
             .disks
             .iter()

@@ -327,6 +327,9 @@ fn wording(method: &str, path: &str) -> String {
     match (method, &parts[..]) {
         (_, ["settings" | "balance"]) => "change the cluster's settings".into(),
         (_, ["settings", "operators"]) => "change the rights of operators".into(),
+        ("PUT", ["shutdown"]) => "shut the cluster down".into(),
+        (_, ["shutdown"]) => "resume the cluster".into(),
+        (_, ["recovery-key"]) => "export the recovery key".into(),
         (_, ["rotate"]) => "rotate the cluster's secret".into(),
         (_, ["session"]) => "log out".into(),
         (_, ["session", "password"]) => "change their password".into(),

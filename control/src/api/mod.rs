@@ -34,6 +34,7 @@ mod moves;
 mod networks;
 mod nodes;
 mod page;
+mod recovery;
 mod relay;
 mod replicas;
 mod roles;
@@ -45,6 +46,7 @@ mod sessions;
 mod settings;
 mod shares;
 mod snapshots;
+mod standbys;
 mod status;
 mod tasks;
 #[cfg(test)]
@@ -202,6 +204,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::access::Rotation>(bytes);
     body::<unibody_client::replicas::LimitChange>(bytes);
     body::<unibody_client::salvage::SalvageRequest>(bytes);
+    body::<unibody_state::ShutdownOrder>(bytes);
+    body::<unibody_state::StandbyCommand>(bytes);
     body::<LocalRequest>(bytes);
 }
 

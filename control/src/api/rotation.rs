@@ -163,8 +163,8 @@ fn left_to_do(state: &Control, keys: &unibody_state::Keys, away: String, encrypt
             count(encrypted),
         ),
         (
-            "back up the control state again",
-            "older backups lack the new secret, and the keys of disks that you add from now on".into(),
+            "run `unibody cluster recovery-key` again",
+            "until then, ledgers and new encrypted disks use the last one that you exported".into(),
         ),
     ];
     all.iter()

@@ -18,8 +18,8 @@ use super::roles::{Need, Roles};
 use super::tasks::{self, data};
 use super::{
     Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, history,
-    live, metrics, moves, networks, nodes, page, relay, replicas, rotation, salvage, sessions, settings,
-    snapshots, status, usage, users, vm_process, vms, volumes, watch,
+    live, metrics, moves, networks, nodes, page, recovery, relay, replicas, rotation, salvage, sessions,
+    settings, snapshots, standbys, status, usage, users, vm_process, vms, volumes, watch,
 };
 
 /// The name of a handler, who may use it, and how it is routed.
@@ -52,7 +52,7 @@ routes! {
         alerts::alert_settings, alerts::conditions, backups::backup_settings, balancer::advice,
         certificates::list_certificates, data::list_backups, devices::devices, drills::drill, events::events,
         history::history, live::live, metrics::metrics, moves::last_move, networks::list_networks, openapi,
-        replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
+        recovery::shutdown, replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
         settings::default_code, settings::settings, snapshots::list_snapshots, status::status,
         tasks::list_tasks, tasks::task, usage::usage, users::operator_rights, vm_process::vm, watch::watch,
     ],
@@ -83,12 +83,13 @@ routes! {
         drills::renew_drill, moves::arrival, networks::create_network, networks::delete_network,
         networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, nodes::remove_node,
         nodes::set_memory, salvage::salvage_volume, settings::set_default_code, settings::set_settings,
+        recovery::resume, recovery::shut_down, standbys::change_standby, standbys::standby,
         users::list_tokens, users::list_users, users::set_operator_rights,
     ],
     Need::Fresh(Admin) => [
         certificates::remove_certificate, certificates::renew_authority, certificates::set_certificate,
         rotation::rotate, users::add_token, users::add_user, users::remove_token, users::remove_user,
-        users::reset_user, users::set_role,
+        users::reset_user, users::set_role, recovery::export_recovery_key,
     ],
 }
 
@@ -134,6 +135,7 @@ pub(super) fn router(api: Api) -> Router {
             )
         });
     router
+        .route_layer(from_fn_with_state(api.clone(), recovery::await_ledger))
         .route_layer(from_fn_with_state(api.clone(), events::record_request))
         .layer(DefaultBodyLimit::max(admit::BODY_MAX))
         .layer(from_fn_with_state(api.clone(), admit::admit))

@@ -18,7 +18,7 @@ use crate::error::NodeError;
 use crate::raft::{ClusterError, Start};
 use crate::trust::{self, ClusterSecret, JoinToken, Keyring};
 
-const FILE: &str = "node.json";
+pub(crate) const FILE: &str = "node.json";
 const FORMAT: u32 = 1;
 
 /// Why the configuration cannot be used.
@@ -104,7 +104,7 @@ pub struct NodeConfig {
 }
 
 /// The settings of a new node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NodeSetup {
     /// The name of the node.
     pub name: String,
@@ -139,6 +139,26 @@ fn with_brackets(text: &str) -> Option<String> {
 }
 
 impl NodeConfig {
+    pub(crate) fn new(setup: NodeSetup, secret: String, seeds: Vec<String>) -> Self {
+        NodeConfig {
+            format: FORMAT,
+            secret,
+            domain: setup.domain.unwrap_or_else(|| setup.name.clone()),
+            name: setup.name,
+            listen: setup.listen,
+            address: setup.address,
+            memory: setup.memory,
+            cores: setup.cores,
+            cache_bytes: setup.cache_bytes,
+            disks: setup.disks,
+            faults: setup.faults,
+            witness: setup.witness,
+            out_after_s: setup.out_after.as_secs(),
+            seeds,
+            unsaved: None,
+        }
+    }
+
     /// Creates the configuration of a new node. With a `token` the node joins that cluster, otherwise it starts a new
     /// one.
     ///
@@ -153,23 +173,8 @@ impl NodeConfig {
             Some(token) => token.redeem().map_err(ConfigError::Token)?,
             None => Keyring::new(vec![ClusterSecret::first(&crate::random::draw())], true),
         };
-        let config = NodeConfig {
-            format: FORMAT,
-            secret: keyring.secrets().remove(0).text.0,
-            domain: setup.domain.unwrap_or_else(|| setup.name.clone()),
-            name: setup.name,
-            listen: setup.listen,
-            address: setup.address,
-            memory: setup.memory,
-            cores: setup.cores,
-            cache_bytes: setup.cache_bytes,
-            disks: setup.disks,
-            faults: setup.faults,
-            witness: setup.witness,
-            out_after_s: setup.out_after.as_secs(),
-            seeds: token.map(|token| token.seeds.clone()).unwrap_or_default(),
-            unsaved: None,
-        };
+        let seeds = token.map(|token| token.seeds.clone()).unwrap_or_default();
+        let config = NodeConfig::new(setup, keyring.secrets().remove(0).text.0, seeds);
         durable::make_directory(dir)
             .and_then(|()| keyring.save(dir))
             .map_err(|source| ConfigError::System {
@@ -364,7 +369,7 @@ impl NodeConfig {
         }
     }
 
-    pub(super) fn first_secret(&self) -> ClusterSecret {
+    pub(crate) fn first_secret(&self) -> ClusterSecret {
         ClusterSecret::first(&self.secret)
     }
 

@@ -98,6 +98,8 @@ pub(crate) struct NodeDisk {
     pub(crate) found: Vec<ChunkRef>,
     /// What the disk had recorded when it was opened. Cleared once the control state has adopted that.
     pub(crate) contents: DiskContents,
+    /// Its ledger when it was opened.
+    pub(crate) ledger: crate::ledger::Summary,
     /// How often the disk has failed or was taken out of service.
     pub(crate) failures: u64,
     pub(crate) monitor: Monitor,
@@ -144,6 +146,7 @@ impl NodeDisk {
             older_at: None,
             found: Vec::new(),
             contents: DiskContents::default(),
+            ledger: Default::default(),
             failures: 0,
             monitor: Monitor::default(),
             failed_at: None,

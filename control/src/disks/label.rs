@@ -44,7 +44,7 @@ pub fn identify(device: &mut dyn BlockIo) -> Result<DiskUuid, OpenError> {
 }
 
 impl Label {
-    fn is_keyless(&self) -> bool {
+    pub(super) fn is_keyless(&self) -> bool {
         matches!(self.check, NO_KEY | NO_KEY_UNERASED)
     }
 

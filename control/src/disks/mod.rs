@@ -1,7 +1,7 @@
 //! One disk of a node, apart from the agent that uses it.
 //!
 //! * `format`, `erase`, `signatures`: format a disk, unless something else is on the device
-//! * `open`, `error`: open or check a disk; `close`: close all disks in order
+//! * `open`, `error`: open or check a disk; `peek`: read one for a rescue; `close`: close all disks in order
 //! * `label`: what makes a disk an encrypted one; `growth`: notices that its device has grown
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
 //! * `positions`: the last known position of each disk, so that an older copy of it is detected
@@ -19,6 +19,7 @@ mod growth;
 mod label;
 mod open;
 mod owned;
+mod peek;
 pub(crate) mod positions;
 pub(crate) mod seek;
 mod signatures;
@@ -33,7 +34,10 @@ pub(crate) use faults::inject;
 pub use format::{format_disk, format_with_progress, space_warning};
 pub(crate) use growth::growth_advice;
 pub use label::identify;
+pub(crate) use open::host_power;
 pub(crate) use open::{NoLog, Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};
+pub(crate) use peek::{Peeked, peek};
+pub use seek::formatted_devices;
 pub(crate) use unibody_state::DiskContents;

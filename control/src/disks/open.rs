@@ -21,10 +21,11 @@ use super::label::{Label, Masters};
 use super::positions::KnownDisks;
 use super::write_cache::WriteCache;
 use super::{DiskContents, DiskError, file_path};
+use crate::ledger::{Ledger, Summary};
 use crate::random::random;
 
 /// This machine's power cycle. If a disk has recorded the same one, it has lost nothing since.
-fn host_power() -> PowerId {
+pub(crate) fn host_power() -> PowerId {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
     // Without this file every opening counts as a loss of power, which is slower but safe.
@@ -94,6 +95,7 @@ pub(crate) struct Opened {
     pub(crate) chunks: Vec<ChunkRef>,
     /// What the disk has recorded about volumes and their owners.
     pub(crate) contents: DiskContents,
+    pub(crate) ledger: Summary,
 }
 
 impl Opened {
@@ -147,6 +149,7 @@ pub(crate) fn open(
             notices: Vec::new(),
             chunks: Vec::new(),
             contents: DiskContents::default(),
+            ledger: Summary::default(),
         });
     }
     let memory = info.kind == DiskKind::Memory;
@@ -208,6 +211,7 @@ pub(crate) fn open(
     let full = Store::reserve(blocks) == Err(StoreError::Io(IoError::NoSpace));
     let (mut store, report): (Store, OpenReport) =
         Store::open(blocks, &options).map_err(|source| unusable(Some(uuid), source))?;
+    let ledger = Ledger::read(&store.read_ledger(blocks)).summary();
     if info.kind == DiskKind::File {
         store.set_thin();
     } else {
@@ -246,6 +250,7 @@ pub(crate) fn open(
     Ok(Opened {
         chunks: store.chunks().collect(),
         contents: DiskContents::read(&store),
+        ledger,
         uuid: store.uuid(),
         boot,
         power: store.power(),

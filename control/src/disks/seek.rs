@@ -168,6 +168,14 @@ pub(crate) fn assign<'a>(
     absent.into_iter().min_by_key(rank).map(|disk| disk.index)
 }
 
+/// The block devices of this machine that are formatted for Unibody.
+pub fn formatted_devices() -> Vec<PathBuf> {
+    let found = Reads::default().each(block_devices(), sighting).into_iter();
+    found
+        .map(|found| stable_path(&found.path).unwrap_or(found.path))
+        .collect()
+}
+
 fn sighting(path: PathBuf) -> Option<Sighting> {
     let disk = super::identify(&mut Glance::open(&path).ok()?).ok()?;
     Some(Sighting { path, disk })

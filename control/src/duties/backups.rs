@@ -75,6 +75,7 @@ pub(crate) async fn dispatch(handle: ClusterHandle, own: Runs) {
             }
         }
         if let Some(term) = term
+            && view.state.shutdown.is_none()
             && dispatcher.has_work(&view.state.backups, now())
         {
             let servers = Servers {

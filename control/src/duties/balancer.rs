@@ -175,7 +175,7 @@ pub(crate) async fn run(handle: ClusterHandle, minutes: Minutes, reports: Arc<Re
         let state = Arc::clone(&handle.cluster.view().state);
         let has_work =
             state.format >= FORMAT_WITH_MIGRATION && state.nodes.len() > 1 && !state.vms.is_empty();
-        let is_active = has_work && handle.cluster.is_leader();
+        let is_active = has_work && state.shutdown.is_none() && handle.cluster.is_leader();
         let new = if is_active {
             usage::read(&handle, true).await
         } else {

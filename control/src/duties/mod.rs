@@ -8,6 +8,7 @@ pub(crate) mod history;
 mod logins;
 mod pressure;
 pub(crate) mod reports;
+mod standbys;
 pub(crate) mod tasks;
 mod volumes;
 
@@ -65,6 +66,7 @@ impl Duties {
         // The leader, if it is a server. A witness leads only for as long as a failover takes.
         runtime.spawn(balancer::run(handle(), self.minutes.clone(), member.reports()));
         runtime.spawn(volumes::do_chores(handle()));
+        runtime.spawn(standbys::run(handle()));
         runtime.spawn(backups::dispatch(handle(), member.backups()));
     }
 }

@@ -14,6 +14,7 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
         tokio::time::sleep(CHORES_INTERVAL).await;
         let view = handle.cluster.view();
         if handle.cluster.is_leader()
+            && view.state.shutdown.is_none()
             && view.state.format >= FORMAT_WITH_SNAPSHOTS
             && Chores::are_possible(&view.state)
         {

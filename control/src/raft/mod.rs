@@ -66,7 +66,7 @@ pub use machine::{Machine, REMEMBERED, Receipt, Request, RequestId, fuzz_snapsho
 pub use net::{Gate, fuzz_call};
 pub use options::{Options, Start, Timing};
 use serde::{Deserialize, Serialize};
-pub(crate) use store::FILE;
+pub(crate) use store::{FILE, rescue};
 pub use store::{Identity, Pace, Part, StoreError, fuzz_log};
 use unibody_state::NodeId;
 pub use view::Status;

@@ -377,7 +377,7 @@ impl Peers {
             .clone()
             .filter(|(at, _)| at.elapsed() < DISTRUST_SHOWN)?;
         Some(format!(
-            "the node at {address} accepts neither the key nor the secret of this node. If this node was locked out, or its directory was restored, let it join again with an empty directory"
+            "the node at {address} accepts neither the key nor the secret of this node. If a rescue has left that node out, switch it off. If this node was locked out, or its directory was restored, let it join again with an empty directory"
         ))
     }
 

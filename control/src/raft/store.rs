@@ -48,6 +48,7 @@ use crate::envelope::{self, Unreadable};
 mod adapter;
 #[cfg(test)]
 mod faults;
+pub(crate) mod rescue;
 mod retry;
 
 pub(super) use adapter::{LogStore, MachineStore};

@@ -64,6 +64,8 @@ pub(super) enum Message {
         secrets: Vec<ClusterSecret>,
         proof: String,
     },
+    /// The proof of the recovery key. Only machines in a rescue send and answer it.
+    Rescue(String),
     Refused(u8),
 }
 
@@ -74,7 +76,7 @@ pub(super) fn proof(key: &[u8; 32], of_dialer: bool, binding: &[u8; 32]) -> blak
 
 /// A connection of TLS, before its peer is known.
 pub(super) struct Channel {
-    stream: TlsStream<TcpStream>,
+    pub(super) stream: TlsStream<TcpStream>,
     traffic: Arc<Traffic>,
     binding: [u8; 32],
 }

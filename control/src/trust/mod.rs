@@ -2,7 +2,7 @@
 //!
 //! * `secret`: the cluster's secret, and all that is derived from it; `join_token`: what lets a new node ask for it
 //! * `keyring`: the secrets and the other nodes' keys, and the rule that admits a peer
-//! * `connection`: the handshake; `tls`: its settings
+//! * `connection`: the handshake; `tls`: its settings; `rescuer`: the handshake of machines in a rescue
 //!
 //! Invariants:
 //! * A node whose key is listed is known by that key alone. Any other has to prove the present secret.
@@ -12,6 +12,7 @@
 mod connection;
 mod join_token;
 mod keyring;
+pub(crate) mod rescuer;
 mod secret;
 #[cfg(test)]
 mod tests;

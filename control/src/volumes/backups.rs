@@ -72,6 +72,7 @@ fn is_due(schedule: &BackupSchedule, now: u64) -> bool {
     let retry = RETRY_SECONDS.min(schedule.when.every.map_or(u64::MAX, u64::from));
     let is_other_period = |time| periods_since(schedule, time, now) != 0;
     match &schedule.last {
+        _ if schedule.paused => false,
         Some(last) if last.error.as_deref() == Some(FIRST_IS_LATE) => true,
         Some(last) if last.error.is_some() => now.abs_diff(last.time) >= retry,
         Some(last) => is_other_period(last.time),

@@ -3,6 +3,7 @@
 pub(crate) mod backups;
 pub(crate) mod copies;
 pub(crate) mod layout;
+pub(crate) mod recovery_key;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod verify;

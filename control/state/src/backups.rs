@@ -97,6 +97,9 @@ pub struct BackupSchedule {
     /// It comes from the repository's rule for all VMs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub inherited: bool,
+    /// It does not run, because its VM is a standby.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paused: bool,
 }
 
 /// All that the control state knows about backups. The backups themselves are listed in their repositories.
@@ -134,7 +137,7 @@ pub enum BackupCommand {
     Rule(BackupRule),
     /// Gives the present time to each schedule that [needs it](BackupSchedule::needs_since).
     Since(u64),
-    /// Records the end of a run. Ignored if its schedule is gone.
+    /// Records the end of a run. Ignored if its schedule is gone or paused.
     Ran {
         /// What was backed up.
         job: BackupJob,
@@ -267,12 +270,13 @@ impl State {
                     last: None,
                     since: None,
                     inherited: false,
+                    paused: job.vm && self.standbys.contains_key(&job.name),
                 });
             }
             BackupCommand::Ran { job, run } => {
                 let len = run.error.as_ref().map_or(0, String::len);
                 check_range("the length of an error", len, 0..=BACKUP_ERROR_BYTES_MAX)?;
-                if let Some(at) = position(job) {
+                if let Some(at) = position(job).filter(|&at| !self.backups.schedules[at].paused) {
                     Arc::make_mut(&mut self.backups).schedules[at].last = Some(run.clone());
                 }
             }

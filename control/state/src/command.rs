@@ -559,6 +559,12 @@ pub enum Command {
         /// What it may use.
         limit: super::VmLimit,
     },
+    /// Shuts the cluster down, or resumes it. Since format 22.
+    Shutdown(super::ShutdownCommand),
+    /// Changes how ledgers are written. Since format 22.
+    Recovery(super::RecoveryCommand),
+    /// Changes the standby with this name. Since format 22.
+    Standby(String, super::StandbyCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
 }

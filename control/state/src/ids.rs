@@ -11,6 +11,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use unibody_dataplane::ids::DiskUuid;
 pub use unibody_dataplane::ids::NodeId;
 
+/// A random identity as a value in a collection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Random(#[serde(with = "hex_u128")] pub(crate) u128);
+
 /// The identity of a disk, in a type that can be a key in JSON: 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Disk(pub DiskUuid);

@@ -77,6 +77,12 @@ impl Keys {
         self.disks.contains_key(&self.rotation())
     }
 
+    /// Identifies the cluster in ledgers and backups, also after a rescue. It follows from the first master key, and is no secret.
+    pub fn site(&self) -> Option<String> {
+        let digest = blake3::derive_key("unibody 2027-01 site", self.disks.values().next()?.0.as_bytes());
+        Some(blake3::Hash::from(digest).to_hex()[..16].to_owned())
+    }
+
     /// The number of the last rotation.
     pub fn rotation(&self) -> u32 {
         self.secrets.keys().next_back().copied().unwrap_or(0)
@@ -139,6 +145,10 @@ impl State {
                 node.name
             )));
         }
+        self.replace_secrets(secrets)
+    }
+
+    pub(super) fn replace_secrets(&mut self, secrets: &BTreeMap<u32, Secret>) -> Result<(), Refused> {
         let keys = Arc::make_mut(&mut self.keys);
         (keys.secrets, keys.removed, keys.was_plain) = (secrets.clone(), BTreeSet::new(), false);
         for name in Vec::from_iter(self.access.tokens.keys().cloned()) {

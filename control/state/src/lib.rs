@@ -9,6 +9,7 @@
 //!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
 //!   replaced by an older copy), `stamps` and `restored` (the state itself was restored from a backup).
 //! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
+//! * `shutdown`; `standby`; `recovery`: the history by which ledgers are compared; `delta`: what they store; `rescue`: a new cluster from them.
 //! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
@@ -24,6 +25,7 @@ mod columns;
 mod command;
 mod copies;
 mod counts;
+mod delta;
 mod disks;
 mod drill;
 mod events;
@@ -46,14 +48,18 @@ mod owners;
 mod past;
 mod placement;
 pub mod planner;
+mod recovery;
 mod refused;
 mod replicas;
+mod rescue;
 mod restored;
 mod rows;
 mod salvage;
 mod shared;
+mod shutdown;
 mod snapshots;
 mod stamps;
+mod standby;
 mod tables;
 mod tasks;
 #[cfg(test)]
@@ -83,6 +89,7 @@ pub use backups::{
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
+pub use delta::Delta;
 pub use disks::{DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
@@ -103,16 +110,22 @@ pub use old_copies::OldCopy;
 pub use older::{AbsentDisk, OlderDisk};
 pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use placement::Chunks;
+pub use recovery::{Kinship, Recovery, RecoveryCommand, Revision};
 pub use refused::{Applied, Refused};
+pub use rescue::{FoundDisk, Rescue, RescuedVolume, VolumeCondition};
 pub use restored::{DiskContents, Found, Held, Mismatch, Report, RestoredCommand, standing};
 #[cfg(any(test, feature = "fixtures"))]
 pub use rows::ROWS_VISITED;
 pub use rows::{Row, Rows};
 pub use salvage::{Age, Salvage, SalvageCommand};
 use serde::{Deserialize, Serialize};
+pub use shutdown::{SHUTDOWN_SECONDS, Shutdown, ShutdownCommand, ShutdownOrder, ShutdownPhase, incarnation};
 pub use snapshots::{
     BASES_MAX, BEFORE_RESTORE, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX, SNAPSHOTS_MAX,
     SnapshotCommand,
+};
+pub use standby::{
+    RecoveryPoint, STANDBY_PREFIX, STANDBY_ROUND, STANDBY_TASK, Standby, StandbyCommand, StandbySettings,
 };
 pub use tasks::{
     Attempt, RESULT_BYTES_MAX, SCHEDULED_BACKUP, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState,
@@ -188,6 +201,15 @@ pub struct State {
     /// The keys of nodes and disks. It has secrets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keys: Arc<Keys>,
+    /// The shutdown of the whole cluster, until it resumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shutdown: Option<Arc<Shutdown>>,
+    /// The key of the ledgers, and this state's place in its history.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recovery: Recovery,
+    /// The VMs of other sites whose backups this cluster follows.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub standbys: Arc<BTreeMap<String, Arc<Standby>>>,
 }
 
 impl Default for State {
@@ -214,6 +236,9 @@ impl Default for State {
             alerts: Arc::default(),
             tasks: Arc::default(),
             keys: Arc::default(),
+            shutdown: None,
+            recovery: Recovery::default(),
+            standbys: Arc::default(),
         }
     }
 }
@@ -276,6 +301,15 @@ impl State {
         // The commands of a batch have each done this already.
         if self.ha_timeout() != timeout && !matches!(command, Command::Batch(_)) {
             self.timeout_changed();
+        }
+        // A standalone node does not log `UseFormat`, and its log must replay to the same count.
+        if applied.is_ok()
+            && !matches!(
+                command,
+                Command::Batch(_) | Command::Of { .. } | Command::UseFormat { .. }
+            )
+        {
+            self.recovery.count_change();
         }
         self.update_counts();
         applied
@@ -440,6 +474,9 @@ impl State {
             Command::SetLimit { name, limit } => self.set_limit(name, *limit),
             Command::SetStrict { name, on } => self.set_strict(name, *on),
             Command::LimitVm { name, limit } => self.limit_vm(name, *limit),
+            Command::Shutdown(command) => self.apply_shutdown(command),
+            Command::Recovery(command) => self.apply_recovery(command),
+            Command::Standby(name, command) => self.apply_standby(name, command),
             Command::Batch(commands) => self.batch(commands),
         }
     }

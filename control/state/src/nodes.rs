@@ -179,6 +179,7 @@ impl State {
             record.memory_override = None;
         }
         (record.memory, record.incarnation) = (memory, incarnation);
+        self.recovery.begin_era(incarnation);
         Ok(Applied::Done)
     }
 

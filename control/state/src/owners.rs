@@ -73,6 +73,7 @@ impl State {
     }
 
     fn set_owner(&mut self, name: &str, node: NodeId) -> Result<Applied, Refused> {
+        self.check_serves_volumes()?;
         let volume = self.volume_mut(name)?;
         if volume.generation + 1 >= GENERATIONS_END {
             return Err(Refused::Generations(name.to_owned()));

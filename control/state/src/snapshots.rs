@@ -247,6 +247,7 @@ impl State {
                 if past.at(*version).is_none_or(|retained| retained.name.is_none()) {
                     return Err(Refused::overtaken(&volume.name));
                 }
+                self.check_no_recovery_point(&volume.name, *version)?;
                 self.check_all_reported()?;
                 let volume = self.volume_mut(&volume.name)?;
                 volume.unpin(|pinned| pinned == *version);
@@ -334,6 +335,9 @@ impl State {
             let (volume, past) = (&named.name, &self.changeable(named)?.past);
             if volumes[..n].contains(named) {
                 return Err(Refused::Invalid(format!("volume {volume} is named twice")));
+            }
+            if let Purpose::Take { name, .. } = purpose {
+                self.check_not_in_round(volume, name)?;
             }
             match purpose {
                 Purpose::Take { name, .. } if !is_name(name) => return Err(Refused::Name(name.clone())),
@@ -506,6 +510,7 @@ impl State {
 
     /// Removes a volume, or keeps it for its clones. Bases that only it has needed go too.
     pub(super) fn remove_volume(&mut self, name: &str) {
+        self.unfollow(name);
         let mut next = Some(name.to_owned());
         while let Some(name) = next.take()
             && let Some(volume) = self.volumes.remove(&name)

@@ -12,7 +12,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Applied, Command, NodeId, Refused, Role, Secret, SnapshotCommand, State, check_limit, is_name};
+use crate::{
+    Applied, Command, NodeId, Refused, Role, STANDBY_ROUND, STANDBY_TASK, Secret, SnapshotCommand,
+    StandbyCommand, State, check_limit, is_name,
+};
 
 /// Longest id of a task, bytes.
 const ID_BYTES_MAX: usize = 40;
@@ -22,7 +25,7 @@ const OPEN_MAX: (usize, usize) = (256, 1024);
 const ATTEMPTS_MAX: u32 = 3;
 /// The kind of the tasks that schedules of backups submit. Since format 21.
 pub const SCHEDULED_BACKUP: &str = "scheduled-backup";
-/// The tasks that are kept after their end. Scheduled backups count separately, so that they displace no task of a user.
+/// The tasks that are kept after their end. Scheduled backups and rounds of standbys count separately, so that they displace no task of a user.
 const ENDED_KEPT: usize = 200;
 /// Longest result, bytes of JSON.
 pub const RESULT_BYTES_MAX: usize = 512 << 10;
@@ -179,9 +182,12 @@ impl Attempt {
         })
     }
 
-    /// Binds a command to the attempt, if it makes a volume, an image or a VM.
+    /// Binds a command to the attempt, if it makes a volume, an image or a VM, or changes a standby.
     pub fn bind(&self, time: u64, command: Command) -> Command {
-        match made_by(&command).is_some() || !finished_by(&command).is_empty() {
+        match made_by(&command).is_some()
+            || !finished_by(&command).is_empty()
+            || matches!(command, Command::Standby(..))
+        {
             true => self.step(time, TaskStep::Make(Box::new(command))),
             false => command,
         }
@@ -197,11 +203,19 @@ fn made_by(command: &Command) -> Option<&String> {
     }
 }
 
-fn finished_by(command: &Command) -> &[String] {
+fn finished_by(command: &Command) -> Vec<&String> {
     match command {
-        Command::DefineVm(define) => &define.volumes,
-        Command::Snapshots(SnapshotCommand::MakeImage(volume)) => std::slice::from_ref(&volume.name),
-        _ => &[],
+        Command::DefineVm(define) => define.volumes.iter().collect(),
+        Command::Standby(_, StandbyCommand::Own(volume)) => vec![volume],
+        Command::Snapshots(SnapshotCommand::MakeImage(volume)) => vec![&volume.name],
+        _ => Vec::new(),
+    }
+}
+
+impl Task {
+    /// The standby that it works on.
+    pub fn standby(&self) -> Option<&str> {
+        matches!(&*self.order.kind, STANDBY_TASK | STANDBY_ROUND).then_some(&self.order.subject)
     }
 }
 
@@ -220,6 +234,32 @@ impl State {
     pub fn running_task(&self, attempt: &Attempt) -> Option<&Task> {
         let task = self.tasks.get(&attempt.task)?;
         (task.state == TaskState::Running && task.attempt == attempt.number).then_some(task)
+    }
+
+    /// Whether a waiting task may begin. None does during a shutdown, and a standby has one at a time.
+    pub fn may_begin(&self, task: &Task) -> bool {
+        let is_rival =
+            |other: &Arc<Task>| other.state == TaskState::Running && other.standby() == task.standby();
+        self.shutdown.is_none() && (task.standby().is_none() || !self.tasks.values().any(is_rival))
+    }
+
+    /// Ends all attempts, as if their nodes had restarted.
+    pub(super) fn interrupt_tasks(&mut self) {
+        for (id, task) in Arc::clone(&self.tasks)
+            .iter()
+            .filter(|(_, task)| task.state == TaskState::Running)
+        {
+            let attempt = Attempt {
+                task: id.clone(),
+                number: task.attempt,
+            };
+            self.apply_task(&TaskCommand {
+                attempt,
+                time: task.changed,
+                step: TaskStep::Lose(task.node),
+            })
+            .ok();
+        }
     }
 
     /// The task for which a volume is unfinished.
@@ -266,7 +306,7 @@ impl State {
                     task.state = Waiting;
                 }
             }
-            (TaskStep::Begin(node), Waiting) if *node == task.node => {
+            (TaskStep::Begin(node), Waiting) if *node == task.node && self.may_begin(&task) => {
                 (task.state, task.attempt) = (Running, task.attempt + 1)
             }
             (TaskStep::Make(command), Uploading | Running)
@@ -406,7 +446,8 @@ impl State {
     /// Stores a task, and forgets the oldest ones that have ended.
     fn keep_task(&mut self, id: &str, task: Task) {
         let (tasks, has_ended) = (Arc::make_mut(&mut self.tasks), task.state.has_ended());
-        let is_scheduled = task.order.kind == SCHEDULED_BACKUP;
+        let series = |task: &Task| [SCHEDULED_BACKUP, STANDBY_ROUND].map(|kind| task.order.kind == kind);
+        let own_series = series(&task);
         tasks.insert(id.into(), Arc::new(task));
         let is_long = |task: &Task| {
             task.outcome
@@ -421,7 +462,7 @@ impl State {
             let alike = tasks
                 .iter()
                 .filter(|(_, task)| task.state.has_ended() && is_long(task) == long)
-                .filter(|(_, task)| (task.order.kind == SCHEDULED_BACKUP) == is_scheduled);
+                .filter(|(_, task)| series(task) == own_series);
             let mut alike: Vec<_> = alike
                 .map(|(other, task)| (other == id, task.changed, task.number, other.clone()))
                 .collect();

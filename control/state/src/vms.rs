@@ -267,6 +267,10 @@ impl State {
     }
 
     pub(super) fn run_vm(&mut self, name: &str, run: bool, seconds: Option<u32>) -> Result<Applied, Refused> {
+        if run {
+            self.check_not_shut_down()?;
+            self.check_no_standby(name)?;
+        }
         let vm = self.vm_mut(name)?;
         if !run {
             vm.keep("it is being stopped");
@@ -338,6 +342,8 @@ impl State {
 
     /// Refuses a node that cannot get a VM with so much memory.
     pub(super) fn check_takes_vm(&self, node: NodeId, name: &str, memory: u64) -> Result<(), Refused> {
+        self.check_not_shut_down()?;
+        self.check_no_standby(name)?;
         let record = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;
         self.check_serves(node)?;
         if record.drain {
@@ -365,6 +371,7 @@ impl State {
         for volume in &spec.volumes {
             self.check_not_kept(volume)?;
             self.check_finished(volume)?;
+            self.check_not_followed(volume, Some(name))?;
             if let Some(vm) = self.vm_using(volume).filter(|vm| *vm != name) {
                 return Err(Refused::VolumeInUse {
                     volume: volume.clone(),

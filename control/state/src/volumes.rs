@@ -212,8 +212,11 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// Refuses if a VM uses the volume.
+    /// Refuses if a VM or a recovery point uses the volume.
     pub fn check_no_vm(&self, name: &str) -> Result<(), Refused> {
+        if self.recovery_snapshot(name).is_some() {
+            self.check_not_followed(name, None)?;
+        }
         match self.vm_using(name) {
             Some(vm) => Err(Refused::VolumeInUse {
                 volume: name.to_owned(),

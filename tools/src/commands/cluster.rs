@@ -1,4 +1,4 @@
-//! `unibody cluster`: settings, balance by load, and upgrades.
+//! `unibody cluster`: settings, balance by load, upgrades, shutdown and rescue.
 
 use anyhow::Result;
 use clap::{ArgGroup, Subcommand};
@@ -7,7 +7,7 @@ use unibody_client::Client;
 use unibody_client::api::Settings;
 use unibody_client::layout::Code;
 use unibody_client::moves::Advice;
-use unibody_jobs::upgrade::Upgrade;
+use unibody_client::recovery::KeyExport;
 use unibody_state::{Balancing, OperatorRights};
 
 use crate::flags::node::NodeArgs;
@@ -55,6 +55,23 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
+    /// Shut down all guests and detach all volumes, so that power can be cut. Everything starts again when the servers do.
+    Shutdown(super::shutdown::ShutdownArgs),
+    /// End a shutdown now, and start the VMs that ran before it.
+    Resume {
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Print the key for `cluster rescue`. From then on every data disk keeps an encrypted copy of the control state.
+    RecoveryKey {
+        /// Give up a newer control state that the disks have.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Rebuild the nodes from their data disks, after their directories or a majority were lost. Run it on every server at the same time.
+    Rescue(super::rescue::RescueArgs),
     /// Show which VM the balancer would move now, and why. Nothing is changed.
     Balance {
         #[command(flatten)]
@@ -97,11 +114,26 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             node,
         } => operators(&node.cluster()?, import_hosts, networks, out),
         ClusterCommand::Rotate { force, node } => super::rotate::run(&node.cluster()?, force, out),
+        ClusterCommand::Shutdown(args) => super::shutdown::run(&args, out),
+        ClusterCommand::Resume { node } => {
+            node.cluster()?.resume()?;
+            out.done("", &json!({ "resumed": true }))
+        }
+        ClusterCommand::RecoveryKey { force, node } => {
+            let exported = node.target()?.export_key(KeyExport { force })?;
+            eprintln!(
+                "unibody: keep this key outside of the cluster. With a data disk it opens all data and secrets"
+            );
+            out.done(&exported.key.0, &json!(exported))
+        }
+        ClusterCommand::Rescue(args) => super::rescue::run(args, out),
         ClusterCommand::Balance { node } => {
             let advice = node.cluster()?.advice()?;
             out.done(&advice_text(&advice), &json!(advice))
         }
-        ClusterCommand::Upgrade { pause_max, node } => upgrade(&node.cluster()?, None, pause_max, out),
+        ClusterCommand::Upgrade { pause_max, node } => {
+            super::upgrade::run(&node.cluster()?, None, pause_max, out)
+        }
     }
 }
 
@@ -177,14 +209,4 @@ fn advice_text(advice: &Advice) -> String {
         ));
     }
     lines.join("\n")
-}
-
-/// Restarts one node in place, or all that have another program installed.
-pub(super) fn upgrade(client: &Client, node: Option<String>, pause_max_ms: u64, out: Out) -> Result<()> {
-    let pauses = Upgrade { node, pause_max_ms }.run(client, &out.caller())?;
-    let text = match pauses.values().max() {
-        Some(longest) => format!("upgraded; the longest pause was {longest} ms"),
-        None => "all nodes run the program that is installed on them".to_owned(),
-    };
-    out.done(&text, &json!({ "pauses_ms": pauses }))
 }

@@ -15,12 +15,20 @@ use unibody_jobs::task::Files;
 
 use crate::bench::job_file;
 use crate::commands::detach::DetachArgs;
+use crate::demo::disaster::{self, Disaster};
 use crate::demo::nodes::Cluster;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out, parse_size};
 use crate::{demo, flags, signals};
 
-fn kind() -> impl TypedValueParser<Value = Kind> {
+#[derive(Clone, Copy, serde::Deserialize)]
+#[serde(untagged)]
+enum Rehearsed {
+    Failure(Kind),
+    Disaster(Disaster),
+}
+
+fn kind() -> impl TypedValueParser<Value = Rehearsed> {
     flags::one_of(&[
         ("disk", "A disk fails"),
         ("node", "All disks of a node fail"),
@@ -31,6 +39,14 @@ fn kind() -> impl TypedValueParser<Value = Kind> {
         ("network", "A node stops answering"),
         ("vmm", "A VM is swapped from QEMU to Cloud Hypervisor and back"),
         ("move", "A VM is live-migrated to each other node and back"),
+        (
+            "rescue",
+            "All nodes lose their directories, and are rescued. Only with --demo",
+        ),
+        (
+            "site",
+            "A VM fails over to a second cluster and back. Only with --demo",
+        ),
     ])
 }
 
@@ -49,7 +65,7 @@ enum Timing {
 pub(crate) struct DrillArgs {
     /// What fails. On a running cluster it fails only for the drill's own volume and those of --volume.
     #[arg(value_parser = kind())]
-    kind: Kind,
+    kind: Rehearsed,
     /// Start three nodes on this machine for the drill, and make one of them fail for real.
     #[arg(long, conflicts_with_all = ["volumes", "api", "node_dir", "control", "detach"])]
     demo: bool,
@@ -128,9 +144,13 @@ fn work(path: &Path) -> Result<Work> {
 }
 
 pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
-    let default = (args.kind == Kind::Move && !args.demo).then(|| "default".to_owned());
+    let kind = match args.kind {
+        Rehearsed::Failure(kind) => kind,
+        Rehearsed::Disaster(disaster) => return run_disaster(disaster, &args, out),
+    };
+    let default = (kind == Kind::Move && !args.demo).then(|| "default".to_owned());
     let drill = Drill {
-        kind: args.kind,
+        kind,
         victim: args.victim,
         volumes: args.volumes,
         accept_one_copy: args.accept_one_copy,
@@ -182,6 +202,22 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         args.html.as_deref(),
         out,
     )
+}
+
+fn run_disaster(disaster: Disaster, args: &DrillArgs, out: Out) -> Result<ExitCode> {
+    ensure!(
+        args.demo,
+        "this drill destroys a cluster, so it starts its own: add --demo. `unibody standby test` tries a real standby"
+    );
+    let has_flags = [&args.victim, &args.to, &args.vmm] != [&None; 3]
+        || [&args.load, &args.html] != [&None; 2]
+        || [args.size, args.seconds, args.back] != [None; 3]
+        || args.code.is_some()
+        || args.mirror != 2
+        || args.idle;
+    ensure!(!has_flags, "this drill takes only --demo and --dir");
+    let (dir, _tidy) = demo::begin(args.dir.as_deref(), INTERRUPTED.into())?;
+    disaster::run(disaster, &dir, out)
 }
 
 fn as_task(drill: Drill) -> Result<tasks::Work> {

@@ -34,8 +34,10 @@ const SHUTDOWN_SECONDS: u64 = 60;
 /// Length of the longest path of a node's directory, bytes. The path of a socket in it, `volumes/v.sock`, has to fit
 /// into 107 bytes.
 const DIRECTORY_BYTES_MAX: usize = 92;
+/// The default of `--out-after`.
+pub(super) const OUT_AFTER_SECONDS: u64 = 1800;
 /// The unit that the package installs.
-const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
+pub(super) const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
 
 #[derive(Subcommand)]
 pub(crate) enum NodeCommand {
@@ -182,7 +184,7 @@ pub(crate) struct SetupArgs {
     #[arg(long)]
     faults: bool,
     /// Seconds that a disk or node can be unavailable before its data is copied to other disks.
-    #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
+    #[arg(long, value_name = "SECONDS", default_value_t = OUT_AFTER_SECONDS, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     out_after: u64,
     /// Set the node up and exit. Start it with systemd or `unibody node run`.
     #[arg(long)]
@@ -234,7 +236,7 @@ pub(crate) fn check_address(listen: &str, address: &str, seeds: &[String]) -> Re
 }
 
 /// Refuses a directory whose path is too long for sockets in it.
-fn check_directory(dir: &Path) -> Result<()> {
+pub(super) fn check_directory(dir: &Path) -> Result<()> {
     if dir.as_os_str().len() > DIRECTORY_BYTES_MAX {
         bail!(
             "the path {} is longer than {DIRECTORY_BYTES_MAX} bytes, which is too long for the volumes' sockets in it: choose a shorter one with \
@@ -415,7 +417,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
         NodeCommand::Upgrade { name, node } => {
             let client = node.cluster()?;
             let name = name.map_or_else(|| client.status().map(|status| status.node), Ok)?;
-            super::cluster::upgrade(&client, Some(name), u64::MAX, out)
+            super::upgrade::run(&client, Some(name), u64::MAX, out)
         }
         NodeCommand::Formats => Out { json: true }.done("", &json!(Formats::own())),
         NodeCommand::Token { api, hours, dir } => {

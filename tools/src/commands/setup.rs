@@ -3,13 +3,20 @@
 //! Invariants: nothing is changed before the last question is answered. A disk is formatted only after the answer `encrypt` or `erase`, and
 //! never with `--force`. The end of the input is never taken for an answer.
 
+use std::cell::Cell;
 use std::io::{BufRead, Read, Write};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use unibody_client::Target;
+use unibody_client::recovery::KeyExport;
+use unibody_client::text::read_file;
 use unibody_control::address::Address;
+use unibody_control::disks::formatted_devices;
+use unibody_control::ledger::RecoveryKey;
 use unibody_control::trust::JoinToken;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::{Refused, is_name};
@@ -19,8 +26,8 @@ use super::node;
 use super::node::PORT;
 use crate::daemon::node::join_token;
 use crate::doctor::{self, Subject, look};
-use crate::flags::node::{SYSTEM_DIR, is_here, local_address};
-use crate::output::Out;
+use crate::flags::node::{SYSTEM_DIR, client_of, is_here, local_address};
+use crate::output::{self, Out};
 
 /// Longest answer, bytes.
 const ANSWER_BYTES_MAX: usize = 8192;
@@ -122,7 +129,7 @@ fn ask_disks() -> Result<Vec<Disk>> {
         "A disk with a file system or partitions is refused. Erase it first with `unibody disk format --force`, and answer `keep`."
     );
     eprintln!(
-        "The keys of encrypted disks are in the directory of every node. With one node, back that up: without it the data is lost."
+        "The keys of encrypted disks are in the directory of every node. Export a recovery key afterwards: without either, the data is lost."
     );
     let mut disks: Vec<Disk> = Vec::new();
     loop {
@@ -184,6 +191,23 @@ fn execute(words: &[&str], input: &str) -> Result<()> {
     Ok(())
 }
 
+/// Asks for the key, and becomes `cluster rescue`.
+fn rescue(args: &WizardArgs, out: Out) -> Result<()> {
+    let key = ask("File with the recovery key", "", |answer| {
+        read_file(Path::new(answer))?
+            .parse::<RecoveryKey>()
+            .map_err(anyhow::Error::msg)?;
+        Ok(answer.to_owned())
+    })?;
+    let words = ["cluster", "rescue", "--dir", &args.dir, "--key", &key];
+    eprintln!("\n    unibody {}\n", words.join(" "));
+    Err(Command::new(std::env::current_exe()?)
+        .args(words)
+        .args(out.json.then_some("--json"))
+        .exec()
+        .into())
+}
+
 pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     let dir = Path::new(&args.dir);
     let is_system = dir == Path::new(SYSTEM_DIR);
@@ -196,14 +220,28 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
             args.dir
         );
     }
+    if let Some(device) = formatted_devices().first().filter(|_| !args.witness) {
+        eprintln!(
+            "{} is a data disk of Unibody. If its cluster has lost its system disks or its majority, answer `rescue`.",
+            device.display()
+        );
+    }
     let question = "Token of the cluster to join, or nothing to create a cluster";
+    let rescues = Cell::new(false);
     let token = ask(question, "", |answer| match answer {
+        "rescue" => {
+            rescues.set(true);
+            Ok(None)
+        }
         "" if args.witness => {
             bail!("a witness joins a cluster: `unibody node token` on a server prints the token")
         }
         "" => Ok(None),
         _ => answer.parse::<JoinToken>().map(Some).map_err(anyhow::Error::msg),
     })?;
+    if rescues.get() {
+        return rescue(args, out);
+    }
     let name = ask("Name of this node", &node::host_name(), |answer| {
         ensure!(is_name(answer), Refused::Name(answer.to_owned()));
         Ok(answer.to_owned())
@@ -261,6 +299,25 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     }
     steps.iter().try_for_each(|step| execute(step, &token))?;
 
+    // Only a person is asked, because scripts give a fixed list of answers.
+    if start
+        && token.is_empty()
+        && output::confirm(
+            "Print the recovery key? Keep it elsewhere: it rescues the cluster from its data disks.",
+        )?
+    {
+        eprintln!(
+            "\n{}\n",
+            Target::Cluster(client_of(dir)?)
+                .export_key(KeyExport::default())?
+                .key
+                .0
+        );
+    } else if token.is_empty() {
+        eprintln!(
+            "Once the node runs, `unibody cluster recovery-key > FILE` protects it against the loss of its system disk."
+        );
+    }
     let join = join_token(dir)?.to_string();
     let state = match start {
         true => "runs: see `unibody status`".to_owned(),

@@ -129,6 +129,8 @@ pub(crate) fn run_node(
     api::serve(&mut agent, host, unibody_web::FILES);
     tracing::info!("node {} listens at {}", agent.config().name, agent.address());
     running.get_or_init(|| agent.handle());
+    let handle = agent.handle();
+    agent.on_power_off(move || systemd::power_off(|| handle.stop()));
     // One line in either form, for programs that wait for it.
     let line = match out.json {
         true => json!({

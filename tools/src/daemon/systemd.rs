@@ -11,11 +11,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use unibody_client::vm_host::VmHost;
+use unibody_control::cluster::UNIT_ENV;
 use unibody_jobs::host::{Host, Scopes};
 use unibody_vmm_adapter::VmSpec;
 
-/// The variable in which the unit passes its name.
-const UNIT_ENV: &str = "UNIBODY_UNIT";
 /// While this file exists, a stop of the service shuts the guests down too. The removal of the package uses it.
 const STOP_VMS: &str = "/run/unibody-stop-vms";
 /// Time that a stop may need besides the wait for guests: to finish starts, kill VMs and close the disks.
@@ -116,6 +115,20 @@ fn tell_systemd(command: &mut Command) -> Result<(), String> {
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// Powers the machine off if the node is a service, which stops the node too. Any other node only calls `exit`.
+pub(crate) fn power_off(exit: impl FnOnce()) -> Result<(), String> {
+    if std::env::var_os(UNIT_ENV).is_none() {
+        tracing::warn!(
+            "the cluster is shut down. This node is not a service of systemd, so it exits and leaves its machine on"
+        );
+        exit();
+        return Ok(());
+    }
+    tracing::info!("the cluster is shut down: powering off");
+    tell_systemd(Command::new("systemctl").args(["poweroff", "--no-block"]))
+        .map_err(|why| format!("the machine was not powered off: {why}"))
 }
 
 fn machine_shuts_down() -> bool {

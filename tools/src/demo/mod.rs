@@ -7,12 +7,15 @@
 //! * `alone`: a node by itself. Disks fail and are replaced under load.
 //! * `web`: three nodes and some VMs, which keep running for the web console.
 //! * `nodes`: the three nodes, which drills use too.
+//! * `disaster`: the drills of a rescue and of a second site; `sequence`: their load.
 //! * `process`: starts the processes, and ends all of them.
 
 mod alone;
 mod cluster;
+pub(crate) mod disaster;
 pub(crate) mod nodes;
 mod process;
+mod sequence;
 mod web;
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A cluster of three or more nodes on this machine, each with its own process, port, directory and disk.
+//! A cluster on this machine, each with its own process, port, directory and disk.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub(crate) fn name(node: usize) -> String {
 }
 
 impl Cluster {
-    /// Creates the cluster and waits until three nodes are voters. `options` are further flags for the nodes.
+    /// Creates the cluster and waits until up to three nodes are voters. `options` are further flags for the nodes.
     pub(crate) fn found(dir: &Path, count: usize, cores: &[usize], options: &[&str]) -> Result<Self> {
         for node in 0..count {
             unibody_control::disks::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
@@ -79,7 +79,7 @@ impl Cluster {
                 .iter()
                 .filter(|node| node.alive && votes(&node.role))
                 .count()
-                >= NODES;
+                >= NODES.min(count);
             let disks = status
                 .disks
                 .iter()
@@ -142,6 +142,6 @@ pub(crate) fn disk(dir: &Path, node: usize) -> PathBuf {
     dir.join(format!("disk{}.img", node + 1))
 }
 
-fn log(dir: &Path, node: usize) -> PathBuf {
+pub(super) fn log(dir: &Path, node: usize) -> PathBuf {
     dir.join(format!("n{}.log", node + 1))
 }

@@ -275,6 +275,8 @@ pub enum Work {
     Drill(Drilling),
     /// `unibody disk add --format`. For admins.
     AddDisk(DiskAdding),
+    /// `unibody standby`. For admins.
+    Standby(crate::standby::StandbyWork),
 }
 
 impl Work {
@@ -292,6 +294,7 @@ impl Work {
             | Work::ForgetBackup(_)
             | Work::ConnectRepository(_)
             | Work::Drill(_)
+            | Work::Standby(_)
             | Work::AddDisk(_) => Role::Admin,
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
-//! * `choose`: which backups are meant; `scheduled`: the runs of schedules
+//! * `choose`: which backups are meant; `scheduled`: the runs of schedules; `standby`: follows the backups of another site
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
 //! * `repository`: restic's format; `storage`, `directory`, `rclone`: where its files are
 
@@ -17,6 +17,7 @@ mod rclone;
 mod repository;
 mod restore;
 mod scheduled;
+pub(crate) mod standby;
 mod storage;
 mod store;
 mod verify;
@@ -74,7 +75,7 @@ impl MakeBackup {
             target,
             &repository,
             &BackupJob { name, vm, location },
-            (false, self.full),
+            (store::Occasion::Request, self.full),
             caller,
         )
     }

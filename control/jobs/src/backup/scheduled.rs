@@ -7,7 +7,7 @@ use unibody_state::{BackupJob, BackupSchedule};
 
 use super::access::open_known;
 use super::repository::{Backup, Repository};
-use super::store::{Stored, store};
+use super::store::{Occasion, Stored, store};
 use crate::caller::Caller;
 
 const NOT_FREED: &str = "the backup was made, but old ones keep their space";
@@ -18,7 +18,7 @@ const PRUNES: Period = Period::Seconds(3600);
 pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<(Stored, bool)> {
     caller.needs_cleanup();
     let repository = open_known(target, &job.location, caller)?;
-    let stored = store(target, &repository, job, (true, false), caller)?;
+    let stored = store(target, &repository, job, (Occasion::Schedule, false), caller)?;
     // The operator may have asked for more backups meanwhile.
     let schedules = target.backup_settings()?.schedules;
     let is_unpruned = match schedules.iter().find(|now| now.job == *job) {
@@ -39,6 +39,7 @@ pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Resu
 fn forget_old(repository: &Repository, schedule: &BackupSchedule, new: &Backup) -> Result<bool> {
     let (mut backups, job) = (repository.backups()?, &schedule.job);
     backups.retain(|Backup { label, .. }| label.scheduled && (&label.name, label.vm) == (&job.name, job.vm));
+    backups.retain(|backup| backup.label.is_from(&new.label.site));
     let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
     let calendar = Calendar::new(&schedule.when)?;
     let judged = backups

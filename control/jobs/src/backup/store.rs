@@ -33,6 +33,14 @@ pub struct Stored {
     pub location: String,
 }
 
+/// Why a backup is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Request,
+    Schedule,
+    Handover,
+}
+
 /// The snapshots of a run.
 struct Snapshots<'a> {
     target: &'a Target,
@@ -91,7 +99,7 @@ impl Drop for Snapshots<'_> {
 }
 
 /// The definition of a VM with the MACs that the cluster has chosen, and the names of its volumes.
-fn definition(target: &Target, name: &str) -> Result<(String, BTreeSet<String>)> {
+pub(super) fn definition(target: &Target, name: &str) -> Result<(String, BTreeSet<String>)> {
     let client = target
         .cluster()
         .ok()
@@ -157,7 +165,7 @@ pub(super) fn store(
     target: &Target,
     repository: &Repository,
     job: &BackupJob,
-    (scheduled, is_full): (bool, bool),
+    (occasion, is_full): (Occasion, bool),
     caller: &Caller,
 ) -> Result<Stored> {
     let lock = repository.lock()?;
@@ -193,6 +201,16 @@ pub(super) fn store(
         false => (None, BTreeSet::from([job.name.clone()])),
     };
     let disks = find_disks(&mut snapshots, job, &names)?;
+    let status = if job.vm {
+        target.cluster()?.status()?
+    } else {
+        Default::default()
+    };
+    ensure!(
+        occasion == Occasion::Handover || status.standbys.iter().all(|one| one.name != job.name),
+        "VM {} is a standby: back it up at the site where it runs",
+        job.name
+    );
     let has_source = |old: &Disk| {
         let mut disks = disks.iter();
         disks.any(|(disk, sources)| disk.name == old.name && sources.contains(&old.source))
@@ -203,6 +221,7 @@ pub(super) fn store(
     let parent = earlier
         .iter()
         .rev()
+        .filter(|backup| backup.label.is_from(&status.site))
         .take(if is_full { 0 } else { 2 })
         .find_map(|backup| {
             let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
@@ -216,7 +235,10 @@ pub(super) fn store(
     let label = Label {
         name: job.name.clone(),
         vm: job.vm,
-        scheduled,
+        scheduled: occasion == Occasion::Schedule,
+        site: status.site,
+        handed_over: occasion == Occasion::Handover,
+        taken_over: false,
         time: taken
             .map(|disk| disk.source.time)
             .min()

@@ -119,6 +119,33 @@ pub(crate) fn write_range(volume: &mut Client, at: u64, data: &[u8]) -> Result<(
     complete_all(volume, &mut left)
 }
 
+/// Writes the MiBs of `data` that have a bit in `wanted` over whatever a volume has there. Returns how many bytes were not zeros.
+pub(crate) fn overwrite_parts(volume: &mut Client, at: u64, wanted: u16, data: &[u8]) -> Result<u64> {
+    let (mut left, mut written) = ([0; PIECES], 0);
+    for (slot, piece) in data
+        .chunks(PIECE)
+        .enumerate()
+        .filter(|(slot, _)| wanted >> slot & 1 != 0)
+    {
+        // The queue has room for the units of half of the slots.
+        while left.iter().sum::<usize>() > (PIECES / 2 - 1) * PIECE / UNIT {
+            complete(volume, &mut left)?;
+        }
+        let at = at + (slot * PIECE) as u64;
+        volume.memory(slot * PIECE, piece.len()).copy_from_slice(piece);
+        written += write_slot(volume, at, slot, piece.len(), &mut left);
+        for (at, unit) in (at..)
+            .step_by(UNIT)
+            .zip(piece.chunks(UNIT))
+            .filter(|(_, unit)| zeros(unit))
+        {
+            volume.zero(at, unit.len() as u64, slot);
+            left[slot] += 1;
+        }
+    }
+    complete_all(volume, &mut left).map(|()| written)
+}
+
 /// Reads whole sectors of a volume. After an error, requests may still be in flight: do not use the client again.
 pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u8]> {
     read_slots(volume, at, len, |_| true)

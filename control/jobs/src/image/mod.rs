@@ -31,7 +31,9 @@ pub(crate) use amount::data_in;
 use anyhow::{Context, Result, bail};
 use bytes::Cursor;
 use container::Container;
-pub(crate) use copy::{RANGE_MAX, SECTOR, UNIT, connect, read_parts, read_range, write_range};
+pub(crate) use copy::{
+    RANGE_MAX, SECTOR, UNIT, connect, overwrite_parts, read_parts, read_range, write_range,
+};
 pub(crate) use export::serve_read_only;
 pub use export::{ExportVolume, Exported, ServeNbd};
 pub use format::Format;

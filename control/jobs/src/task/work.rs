@@ -127,6 +127,7 @@ pub(super) fn run(
             };
             json!({ "connected": backup::connect(&access, target, caller)? })
         }
+        Work::Standby(work) => backup::standby::run(&work, target, caller)?,
         Work::Drill(new) => run_drill(new, target, caller)?,
         Work::AddDisk(new) => {
             format_disk(&new.path, new.size, new.encrypt, &mut |done, total| {

@@ -48,5 +48,9 @@ pub(super) fn masters(
             .map_err(|_| STOPS)?
             .map_err(|why| format!("its key can not be saved: {why}"))?;
     }
-    Ok(known()?.disks.values().cloned().collect())
+    // A new disk gets the last one, which the operator's recovery key must have.
+    let state = &alive()?.view().state;
+    let mut all = Vec::from_iter(&state.keys.disks);
+    all.sort_by_key(|(number, _)| Some(**number) == state.recovery.key);
+    Ok(all.into_iter().map(|(_, key)| key.clone()).collect())
 }

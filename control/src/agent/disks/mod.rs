@@ -6,12 +6,13 @@
 //! uses its state, and its disks must work while the state cannot be written.
 //!
 //! * `commands`: what an operator does to a disk; `orphans`: replicas that the state no longer has
-//! * `logs`: what disk format 3 brings; `keys`: the keys of encrypted disks
+//! * `logs`: what disk format 3 brings; `keys`: the keys of encrypted disks; `ledgers`: their copies of the state
 //! * `places`, `seek`: where disks were, and the search for those that have moved; `progress`: their positions
 //! * `recovery`: a state or a disk that is older than it should be
 
 mod commands;
 mod keys;
+mod ledgers;
 mod logs;
 mod orphans;
 mod places;
@@ -294,7 +295,8 @@ impl Disks {
         self.get_mut(index).absent = opened.as_ref().is_err_and(DiskError::is_absent);
         let error = match opened {
             Ok(opened) => {
-                let checked = self.check_opened(state, index, &opened);
+                let checked = self.check_ledger(context, state, index, &opened);
+                let checked = checked.and_then(|()| self.check_opened(state, index, &opened));
                 match checked.and_then(|()| self.record_place(context, state, index, opened)) {
                     Ok(()) => return Ok(()),
                     Err(error) => error,

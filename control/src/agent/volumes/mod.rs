@@ -81,6 +81,8 @@ pub(crate) struct Volumes {
     drill: Option<Drill>,
     /// The nodes with a bad link to this one.
     avoided: BTreeSet<NodeId>,
+    /// [`State::serves_volumes`], as it was last seen.
+    may_serve: bool,
 }
 
 /// Number of ticks in which every volume is compared with the state once, even without a change.
@@ -108,6 +110,7 @@ impl Volumes {
             last_compared: Default::default(),
             drill: None,
             avoided: BTreeSet::new(),
+            may_serve: true,
         }
     }
 
@@ -209,6 +212,7 @@ impl Volumes {
     ) -> BTreeSet<String> {
         let mut names = std::mem::take(&mut self.changed);
         let mut all = self.is_full && self.has_room();
+        all |= std::mem::replace(&mut self.may_serve, state.serves_volumes()) != self.may_serve;
         match changes {
             Some(changes) => {
                 names.extend(changes.volumes.iter().cloned());
@@ -298,6 +302,17 @@ impl Volumes {
             self.polled.insert(name);
             return;
         }
+        if !state.serves_volumes() {
+            self.undecided.insert(name.clone());
+            let release = Command::Release {
+                name: name.clone(),
+                node: context.me,
+                generation: record.generation,
+            };
+            return context.propose(release.of(VolumeId(record.id)), move |outcome| {
+                Input::AttachDecided(name, outcome.map(|_| Applied::Done))
+            });
+        }
         if !self.has_room() {
             self.is_full = true;
             return;
@@ -367,6 +382,10 @@ impl Volumes {
         attachment.follow_bases(context, state, record);
         if std::mem::replace(&mut attachment.limit, record.limit) != record.limit {
             context.plane.set_limit(attachment.index, record.limit);
+        }
+        if !state.serves_volumes() {
+            self.begin_detach(context, index, DetachAction::Release);
+            return false;
         }
         if attachment.stage != Stage::Attached {
             return false;

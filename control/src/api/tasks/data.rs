@@ -15,9 +15,8 @@ use tokio::sync::Semaphore;
 use unibody_client::api::NewVolume;
 use unibody_client::room::Room;
 use unibody_client::tasks::PIECE_BYTES;
-use unibody_client::tasks::runner::Assignment;
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{FULL_PERCENT, Secret, TaskState, TaskStep, planner, scratch_volume};
+use unibody_state::{FULL_PERCENT, TaskState, TaskStep, planner, scratch_volume};
 
 use super::find;
 use crate::access::Identity;
@@ -36,8 +35,6 @@ static PIECES: Semaphore = Semaphore::const_new(16);
 static LISTINGS: Semaphore = Semaphore::const_new(2);
 /// Time for a piece to arrive: enough for 250 kbit/s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time for a repository to be listed.
-const LIST_TIMEOUT: Duration = Duration::from_secs(55);
 /// The disks are asked for their fill after so many bytes.
 const FILL_INTERVAL: u64 = 32 << 20;
 /// The reads of one user in one volume are one event in this time.
@@ -213,21 +210,8 @@ pub(in crate::api) async fn list_backups(
 ) -> Reply<Value> {
     api.cluster.view().state.backups.repository(&repository)?;
     let _turn = LISTINGS.acquire().await;
-    let token = Secret(api.keys.get().lister(now() + LIST_TIMEOUT.as_secs()));
-    let assignment = Assignment {
-        task: String::new(),
-        work: repository,
-        address: api.address.clone(),
-        token,
-        import_hosts: None,
-    };
-    process::run(
-        "list-backups",
-        &assignment,
-        tokio::time::sleep(LIST_TIMEOUT),
-        drop,
-    )
-    .await
-    .map(Json)
-    .map_err(unavailable)
+    crate::duties::tasks::list_backups(&api, repository)
+        .await
+        .map(Json)
+        .map_err(unavailable)
 }

@@ -1,15 +1,18 @@
 //! Checks the work that a user asks for, and describes it. What can be refused before an upload is refused here.
 
 use unibody_client::guest_password;
+use unibody_client::standby::StandbyAction;
 use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, Work};
 use unibody_client::text::size;
 use unibody_state::{
-    NAME_BYTES_MAX, NodeId, Refused, SCHEDULED_BACKUP, Secret, State, TaskOrder, is_name, scratch_volume,
+    FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, SCHEDULED_BACKUP, STANDBY_TASK, Secret, State,
+    TaskOrder, is_name, scratch_volume,
 };
 
 use crate::access::Identity;
 use crate::api::{Api, vms};
 use crate::clock::now;
+use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::room;
 use crate::duties::tasks::{choose_node, doomed};
 use crate::failure::{Failure, bad_request, conflict, find_node};
@@ -46,6 +49,17 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
         }) => ("forget-backup", "Forget a backup of", of(backup)),
         Work::ForgetBackup(_) => ("forget-backup", "Free unused space of backups", ""),
         Work::ConnectRepository(_) => ("connect-repository", "Connect a backup repository", ""),
+        Work::Standby(work) => {
+            let title = match work.action {
+                StandbyAction::Follow => "Follow the backups of",
+                StandbyAction::Sync => "Update the standby",
+                StandbyAction::Test => "Test the standby",
+                StandbyAction::HandOver => "Hand over",
+                StandbyAction::FailOver => "Fail over",
+                StandbyAction::Remove => "Remove the standby",
+            };
+            (STANDBY_TASK, title, &work.name)
+        }
         Work::Drill(drill) => ("drill", "Drill:", &drill.kind),
         Work::AddDisk(disk) => ("add-disk", "Add a disk to node", &disk.node),
     }
@@ -98,6 +112,7 @@ pub(super) fn new(
     who: &Identity,
     mut work: Work,
 ) -> Result<(TaskOrder, NodeId), Failure> {
+    state.check_not_shut_down()?;
     let mut node = choose_node(api, state);
     match &mut work {
         Work::CreateVm(new) => {
@@ -122,6 +137,15 @@ pub(super) fn new(
                 .try_for_each(|location| state.backups.repository(location).map(drop))?;
         }
         Work::ScheduledBackup(_) => return Err(conflict("only schedules submit this task: use `backup`")),
+        Work::Standby(work) => {
+            check_format(state, FORMAT_WITH_RECOVERY)?;
+            match work.action {
+                _ if !is_name(&work.name) => return Err(Refused::Name(work.name.clone()).into()),
+                StandbyAction::Follow => {}
+                StandbyAction::HandOver => _ = state.vm(&work.name)?,
+                _ => _ = state.standby(&work.name)?,
+            }
+        }
         Work::AddDisk(disk) => {
             node = find_node(state, &disk.node)?;
             state.check_serves(node)?;

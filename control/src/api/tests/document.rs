@@ -317,6 +317,9 @@ fn answers_match_the_document() {
             _ => assert_ne!(status, 422, "the API refuses a valid body: {exchange}"),
         }
         succeeded += u32::from(status < 300);
+        if path == "/v1/shutdown" {
+            node.done("DELETE", &path, &json!(null));
+        }
         if (path.ends_with("/drain") || path.ends_with("/maintenance")) && status < 300 {
             node.post(&named, json!({ "on": false }));
         }

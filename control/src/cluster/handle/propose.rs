@@ -61,7 +61,11 @@ impl ClusterHandle {
             .is_some_and(|volume| volume.past.until.is_none());
         match &*task.order.kind {
             _ if state.task_making(volume) == Some(&attempt.task) => Ok(()),
-            kind if deletes && is_lasting && !matches!(kind, "delete-vm" | "drill") => {
+            kind if deletes
+                && is_lasting
+                && !matches!(kind, "delete-vm" | "drill")
+                && task.standby().is_none() =>
+            {
                 Err(conflict(format!("volume {volume} is not one of this task")))
             }
             _ => Ok(state.check_finished(volume)?),

@@ -69,6 +69,7 @@ pub(crate) async fn attach(
         let state = &*view.state;
         let volume = state.volume(name)?;
         state.check_not_kept(name)?;
+        state.check_serves_volumes()?;
         let target = find_optional(state, node_name)?
             .or(volume.owner)
             .unwrap_or(handle.me);

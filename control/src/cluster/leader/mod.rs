@@ -31,7 +31,7 @@ pub(crate) use reports::{DiskReport, Reports, older_copies};
 use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
 use unibody_state::{Command, Disk, NodeId, Refused, State};
 
-use super::COMMANDS_PER_ENTRY;
+use super::{COMMANDS_PER_ENTRY, shutdown};
 use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError};
 use crate::spawn::spawn;
 use crate::state_store::{Follower, View};
@@ -59,22 +59,26 @@ pub(crate) fn start(
 }
 
 fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
-    let mut memory = Memory::default();
+    let (mut memory, mut clock) = (Memory::default(), shutdown::Clock::default());
     while let Some(cluster) = cluster.upgrade() {
         let view = cluster.view();
+        clock.follow(&view.state, Instant::now());
         if !cluster.is_leader() {
             memory = Memory::default();
             reports.ask(fit::Question::default());
             cluster.wait_beyond(view.applied, TICK);
             continue;
         }
-        if view.state.nodes.len() == 1 && !reports.caught_up.load(Ordering::Relaxed) {
+        if view.state.nodes.len() == 1
+            && view.state.shutdown.is_none()
+            && !reports.caught_up.load(Ordering::Relaxed)
+        {
             // After a restore from a backup, the state may not have the last owners of its volumes yet
             // (`agent::restored`).
             cluster.wait_beyond(view.applied, TICK);
             continue;
         }
-        match run_round(&cluster, &view, &mut memory, out_after, reports) {
+        match run_round(&cluster, &view, &mut memory, &clock, out_after, reports) {
             Ok(0) if reports.is_asking() => drop(cluster.wait_beyond(view.applied, PAUSE)),
             Ok(0) => drop(cluster.wait_beyond(view.applied, TICK)),
             Ok(_) => std::thread::sleep(PAUSE),
@@ -217,6 +221,7 @@ fn run_round(
     cluster: &Cluster,
     view: &View,
     memory: &mut Memory,
+    clock: &shutdown::Clock,
     out_after: Duration,
     reports: &Reports,
 ) -> Result<usize, ProposeError> {
@@ -253,6 +258,30 @@ fn run_round(
     }
     reports.set_nodes_down(down);
     let report = reports.last();
+    if state.shutdown.is_some() {
+        // The time until a rebuild begins when the cluster resumes.
+        memory.silent_since.clear();
+        memory.missing_since.clear();
+        let DiskReport {
+            online,
+            missing: failed,
+            ..
+        } = report.unwrap_or_default();
+        let Some(step) = clock.next(
+            state,
+            shutdown::Observed {
+                health: &health,
+                online,
+                failed,
+            },
+            now,
+        ) else {
+            return Ok(0);
+        };
+        return cluster
+            .propose(cluster.request(), &Command::Shutdown(step))
+            .map(|_| 1);
+    }
     for (kind, subject, text) in memory.events(view, &health, report.as_ref()) {
         cluster.record(kind, &subject, text);
     }

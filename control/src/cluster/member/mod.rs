@@ -5,7 +5,7 @@
 //! * `raft_store`: Raft as the agent's state store; `lease`: renews the lease
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`, `links`: links to the
 //!   disks of other nodes
-//! * `vm_controller`: starts and ends VMs; `vm_nics`: their taps; `lacks`: what the node lacks for them
+//! * `vm_controller`: starts and ends VMs, by `vm_wishes`; `vm_nics`: their taps; `lacks`: what the node lacks for them
 //! * `placed`: the placements of the VMs that run; `start_order`: which start first; `migration`: moves them
 //! * `shut_down`: the clean shutdown; `restart`: the restart in place
 //!
@@ -34,12 +34,13 @@ mod start_order;
 mod turns;
 mod vm_controller;
 mod vm_nics;
+mod vm_wishes;
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use context::Context;
 use input::Input;
@@ -60,12 +61,11 @@ use unibody_state::State;
 use vm_controller::VmController;
 
 use super::leader::{self, Reports};
-use super::{AgentError, Handover, NodeConfig};
+use super::{AgentError, Handover, NodeConfig, shutdown};
 use crate::agent::{Agent, Cause, Setup, Turn};
 use crate::error::NodeError;
 use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Lease, Options, Start};
-use crate::random::random;
 use crate::state_store::Follower;
 use crate::volumes::backups::Runs;
 
@@ -75,6 +75,9 @@ const TICK: Duration = Duration::from_millis(200);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Most connections of users that wait to be served.
 const USERS_MAX: usize = 256;
+
+/// Powers the machine off, or says why that has failed.
+type PowerOff = Box<dyn FnOnce() -> Result<(), String> + Send>;
 
 /// One node of a cluster. It does its work while [`Member::run`] runs.
 pub struct Member {
@@ -94,6 +97,8 @@ pub struct Member {
     reports: Arc<Reports>,
     backups: Runs,
     restart: Restart,
+    shutdown: shutdown::Clock,
+    power_off: Option<PowerOff>,
 }
 
 impl Member {
@@ -117,7 +122,7 @@ impl Member {
             .map(|spec| spec.parse())
             .collect::<Result<Vec<_>, SpecError>>()
             .map_err(NodeError::from)?;
-        let incarnation = random();
+        let incarnation = shutdown::incarnation();
         let restart = Restart::new(incarnation);
         let cluster = Arc::new(Cluster::start(
             Options {
@@ -224,9 +229,31 @@ impl Member {
             reports,
             backups: Runs::default(),
             restart,
+            shutdown: shutdown::Clock::default(),
+            power_off: None,
         };
         member.reconcile(Cause::Tick);
         Ok(member)
+    }
+
+    /// Sets what powers the machine off at the end of the cluster's shutdown. It is called on a thread of its own.
+    pub fn on_power_off(&mut self, power_off: impl FnOnce() -> Result<(), String> + Send + 'static) {
+        self.power_off = Some(Box::new(power_off));
+    }
+
+    fn follow_shutdown(&mut self, state: &State) {
+        let (cluster, now) = (&self.context.cluster, Instant::now());
+        self.shutdown.follow(state, now);
+        let me = (self.context.me, cluster.me().incarnation);
+        let is_due =
+            state.shutdown.is_some() && self.shutdown.powers_off(state, me, cluster.is_leader(), now);
+        if let Some(power_off) = self.power_off.take_if(|_| is_due) {
+            let notices = self.agent.notices.clone();
+            self.context.spawn_or_abort("power", move || {
+                notices.set("power", power_off().err());
+                Input::Done
+            });
+        }
     }
 
     /// The address at which the node listens.
@@ -374,6 +401,7 @@ impl Member {
         self.peers.reconcile(&self.agent.context, &view.state);
         let served = self.agent.reconcile(Arc::clone(&view), cause);
         self.measure_pause();
+        self.follow_shutdown(&view.state);
         let Agent {
             disks,
             volumes,
@@ -387,7 +415,8 @@ impl Member {
         let concerns_vms =
             cause != Cause::Volumes || served || changes.is_none_or(|changes| !changes.vms.is_empty());
         if *is_current && concerns_vms {
-            self.vms.reconcile(&self.context, &view.state, volumes);
+            self.vms
+                .reconcile(&self.context, &view.state, volumes, &self.shutdown);
         }
         // Until its first lease, the node may know only old addresses of the other nodes, and an operator may have
         // written new ones into the configuration. An empty state leaves those unchanged.

@@ -72,6 +72,13 @@ impl Member {
             LocalRequest::Backups { ticket, start } => {
                 value(self.backups.answer(ticket, start, Instant::now()))
             }
+            LocalRequest::AwaitLedger { count } => {
+                let ledgers = self.agent.ledgers.clone();
+                // Without a thread the reply is dropped, and the caller goes on.
+                return drop(crate::spawn::spawn("ledger", move || {
+                    drop(reply.send(Ok(ledgers.wait(count).into())))
+                }));
+            }
             LocalRequest::Restart => self.prepare_restart().map(null).map_err(NodeError::Wrong),
             LocalRequest::RestartStatus => value(&self.restart.status),
             LocalRequest::Programs => {

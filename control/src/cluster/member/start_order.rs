@@ -35,7 +35,7 @@ fn must_wait(state: &State, usage: &Usage, name: &str) -> bool {
             .filter_map(|node| node.vms.get(name))
             .any(|vm| vm.age_s >= HEAD_START_S)
     };
-    let own = order(name);
+    let own = order(name).filter(|_| state.shutdown.is_none());
     state
         .vms
         .keys()

@@ -34,13 +34,13 @@ use super::input::{Input, Running};
 use super::migration::{Departure, Move};
 use super::placed::{forget_placement, placement, record_placement};
 use super::turns::Turns;
+use super::vm_wishes::{choose_other_node, cpu_limits, time_to_end};
 use super::{start_order, vm_nics};
 use crate::agent::volumes::Volumes;
+use crate::cluster::shutdown::Clock;
 use crate::random::random;
 use crate::stream::Duplex;
 
-/// How long a guest may take to shut down by default.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two listings of the VMs that run.
 const LISTING_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest pause between two attempts to start a VM.
@@ -96,6 +96,8 @@ struct ManagedVm {
     should_move: bool,
     /// The VM has waited for those with a lower `order` since it last ran.
     has_waited: bool,
+    /// It is being ended only because the cluster shuts down.
+    is_shut_down: bool,
 }
 
 impl ManagedVm {
@@ -275,7 +277,13 @@ impl VmController {
     }
 
     /// Compares the VMs that run with the control state, and starts or ends some.
-    pub(super) fn reconcile(&mut self, context: &Context, state: &Arc<State>, volumes: &Volumes) {
+    pub(super) fn reconcile(
+        &mut self,
+        context: &Context,
+        state: &Arc<State>,
+        volumes: &Volumes,
+        shutdown: &Clock,
+    ) {
         let Some(running) = self.running.take() else {
             return;
         };
@@ -288,9 +296,18 @@ impl VmController {
             if self.noted.contains(name) || self.vms.get(name).is_some_and(ManagedVm::is_moving) {
                 continue;
             }
-            match time_to_end(state, context.me, name, placement) {
-                Some(timeout) => self.end_vm(context, name, timeout),
-                None => self.vms.entry(name.clone()).or_default().clear_failures(),
+            let now = Instant::now();
+            let asked = time_to_end(state, context.me, name, placement).map(|time| now + time);
+            let (ordered, vm) = (
+                shutdown.kills_at(state, name, now),
+                self.vms.entry(name.clone()).or_default(),
+            );
+            let was_ordered = std::mem::replace(&mut vm.is_shut_down, asked.is_none() && ordered.is_some());
+            match (asked.into_iter().chain(ordered).min(), &vm.work) {
+                (Some(kills_at), _) => self.end_vm(context, name, kills_at),
+                // The cluster has resumed, and the guest still runs.
+                (None, Some(work)) if was_ordered => work.cancelled.store(true, Ordering::Relaxed),
+                (None, _) => vm.clear_failures(),
             }
         }
         let counts = state.vms.counts();
@@ -307,7 +324,7 @@ impl VmController {
                 }
                 continue;
             }
-            if time_to_end(state, context.me, name, Some(vm.epoch)).is_some() {
+            if state.shutdown.is_some() || time_to_end(state, context.me, name, Some(vm.epoch)).is_some() {
                 self.give_up_placement(context, name, vm.epoch);
                 continue;
             }
@@ -346,7 +363,8 @@ impl VmController {
                     let nics = vm_nics::connect(&node.networks, &state, name, &vm)?;
                     let _turn = turns.take();
                     // It may have been stopped or placed elsewhere while it waited.
-                    if time_to_end(&node.cluster.view().state, node.me, name, Some(vm.epoch)).is_some() {
+                    let now = &node.cluster.view().state;
+                    if now.shutdown.is_some() || time_to_end(now, node.me, name, Some(vm.epoch)).is_some() {
                         return Ok(());
                     }
                     let instance =
@@ -583,12 +601,12 @@ impl VmController {
         context.propose(place, move |_| Input::VmWorkDone(name, Ok(())));
     }
 
-    /// Ends a VM, and kills it if its guest has not shut down within `timeout`. Work in progress that waits longer for
+    /// Ends a VM, and kills it if its guest has not shut down by `kills_at`. Work in progress that waits longer for
     /// the guest is cancelled first.
-    fn end_vm(&mut self, context: &Context, name: &str, timeout: Duration) {
+    fn end_vm(&mut self, context: &Context, name: &str, kills_at: Instant) {
         let now = Instant::now();
         let vm = self.vms.entry(name.to_owned()).or_default();
-        let kills_at = vm.kills_at.into_iter().fold(now + timeout, Instant::min);
+        let kills_at = vm.kills_at.into_iter().fold(kills_at, Instant::min);
         let timeout = kills_at.saturating_duration_since(now);
         match &vm.work {
             Some(work) if work.kills_at.is_none_or(|at| at > kills_at) => {
@@ -628,48 +646,6 @@ impl VmController {
             Input::VmWorkDone(name, if was_cancelled { Ok(()) } else { outcome })
         });
     }
-}
-
-/// The limits of the VMs on a node, in percent of a core.
-fn cpu_limits(state: &State, me: NodeId) -> BTreeMap<String, u32> {
-    let counts = state.vms.counts();
-    let placed = counts.nodes.get(&me).into_iter().flat_map(|placed| &placed.vms);
-    let limit = |name: &String| {
-        let percent = state.vms.get(name)?.limit.cpu_percent;
-        (percent > 0).then(|| (name.clone(), percent))
-    };
-    placed.filter_map(limit).collect()
-}
-
-/// How long the guest of a VM that runs here may take to shut down, or `None` if the VM should keep running.
-/// `placement`: the placement for which the VM was started.
-fn time_to_end(state: &State, me: NodeId, name: &str, placement: Option<u32>) -> Option<Duration> {
-    let placed = state
-        .vms
-        .get(name)
-        .filter(|vm| vm.node == Some(me) && placement == Some(vm.epoch) && !vm.stranded);
-    match placed {
-        // A moved or stranded VM is killed at once. Its volumes have had another owner, so its I/O can only fail.
-        None => Some(Duration::ZERO),
-        Some(vm) if !vm.spec.run => {
-            let seconds = vm.seconds.map(|seconds| Duration::from_secs(seconds.into()));
-            Some(seconds.unwrap_or(SHUTDOWN_TIMEOUT))
-        }
-        // The leader has decided whether the VM should leave, because it knows whether another node has room.
-        Some(vm) => vm.leaves.then_some(SHUTDOWN_TIMEOUT),
-    }
-}
-
-/// Chooses a random other node with room for a VM. The choice is random so that a node that cannot run the VM either
-/// is not chosen again and again.
-fn choose_other_node(state: &State, me: NodeId, memory: u64, random_number: u128) -> Option<NodeId> {
-    let others = state.nodes.iter().filter(|(id, node)| **id != me && !node.drain);
-    let fit: Vec<_> = others
-        .map(|(id, _)| *id)
-        .filter(|id| state.memory_free(*id) >= memory)
-        .collect();
-    let at = random_number.checked_rem(fit.len() as u128)?;
-    Some(fit[at as usize])
 }
 
 #[cfg(test)]

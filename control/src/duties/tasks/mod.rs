@@ -7,12 +7,17 @@ pub(crate) mod process;
 pub(crate) mod supervisor;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use unibody_client::tasks::runner::Assignment;
 use unibody_client::tasks::{Progress, Work};
-use unibody_state::{Attempt, NodeId, State, Task};
+use unibody_state::{Attempt, NodeId, Secret, State, Task};
 
 use crate::cluster::handle::ClusterHandle;
+
+/// Time for a repository to be listed.
+const LIST_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// What the runner of a task has reported.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -68,4 +73,30 @@ pub(crate) fn choose_node(handle: &ClusterHandle, state: &State) -> NodeId {
         .iter()
         .min_by_key(|(id, node)| (node.witness, silence(**id), node.is_vacating(), **id != handle.me));
     best.map_or(handle.me, |(id, _)| *id)
+}
+
+/// Lists the backups in a repository, by a process of its own.
+pub(crate) async fn list_backups(
+    handle: &ClusterHandle,
+    repository: String,
+) -> Result<serde_json::Value, String> {
+    let assignment = Assignment {
+        task: String::new(),
+        work: repository,
+        address: handle.address.clone(),
+        token: Secret(
+            handle
+                .keys
+                .get()
+                .lister(crate::clock::now() + LIST_TIMEOUT.as_secs()),
+        ),
+        import_hosts: None,
+    };
+    process::run(
+        "list-backups",
+        &assignment,
+        tokio::time::sleep(LIST_TIMEOUT),
+        drop,
+    )
+    .await
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;
+use unibody_client::standby::StandbyAction;
 use unibody_client::tasks::runner::{Assignment, Report};
 use unibody_client::tasks::{Source, VmDeletion, Work};
 use unibody_client::url::Url;
 use unibody_state::{
-    Attempt, Command, Named, RESULT_BYTES_MAX, Role, SCHEDULED_BACKUP, Secret, SnapshotCommand, State, Task,
-    TaskOutcome, TaskState, TaskStep, Volume,
+    Attempt, Command, Named, RESULT_BYTES_MAX, Role, SCHEDULED_BACKUP, STANDBY_ROUND, Secret,
+    SnapshotCommand, State, Task, TaskOutcome, TaskState, TaskStep, Volume,
 };
 
 use super::{Running, attempt, choose_node, process, work};
@@ -42,6 +43,7 @@ enum Queue {
     Quick,
     CopiesData,
     Scheduled,
+    Standbys,
 }
 
 fn queue(task: &Task) -> Queue {
@@ -56,6 +58,12 @@ fn queue(task: &Task) -> Queue {
             Queue::Quick
         }
         Some(Work::ScheduledBackup(_)) => Queue::Scheduled,
+        Some(Work::Standby(work)) => match work.action {
+            StandbyAction::Sync => Queue::Standbys,
+            StandbyAction::FailOver if !work.force => Queue::Standbys,
+            StandbyAction::Follow | StandbyAction::HandOver => Queue::CopiesData,
+            StandbyAction::Test | StandbyAction::FailOver | StandbyAction::Remove => Queue::Quick,
+        },
         _ => Queue::CopiesData,
     }
 }
@@ -203,7 +211,20 @@ async fn carry_out(handle: ClusterHandle, running: Sender<Running>, id: String, 
 /// Whether a task is the run of a schedule that has ended.
 fn is_unscheduled(state: &State, task: &Task) -> bool {
     task.order.kind == SCHEDULED_BACKUP
-        && matches!(work(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job))
+        && matches!(work(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job || one.paused))
+}
+
+/// Whether a task is a round of a standby that has ended, or reads backups while its end waits. Its repository may hang.
+fn is_needless_round(state: &State, task: &Task) -> bool {
+    let ends = |other: &Arc<Task>| {
+        other.state == TaskState::Waiting
+            && other.standby() == task.standby()
+            && (other.number > task.number || task.order.kind == STANDBY_ROUND)
+            && matches!(work(other), Some((Work::Standby(work), _)) if work.force || work.action == StandbyAction::Remove)
+    };
+    let reads = || matches!(work(task), Some((Work::Standby(work), _)) if !work.force && work.action.applies_backups());
+    task.order.kind == STANDBY_ROUND && !state.standbys.contains_key(&task.order.subject)
+        || task.standby().is_some() && state.tasks.values().any(ends) && reads()
 }
 
 /// What has to happen to an open task that has no runner here.
@@ -215,7 +236,7 @@ fn upkeep(handle: &ClusterHandle, state: &State, task: &Task) -> Option<TaskStep
     };
     match task.state {
         TaskState::Running if is_here => Some(TaskStep::Lose(choose_node(handle, state))),
-        _ if !cluster.is_leader() => None,
+        _ if !cluster.is_leader() || state.shutdown.is_some() => None,
         TaskState::Uploading => (now() > task.changed + SILENCE_SECONDS)
             .then(|| TaskStep::End(TaskOutcome::failed("its upload was not resumed within a day"))),
         _ => (!is_here && is_lost())
@@ -245,9 +266,12 @@ pub(crate) async fn run(handle: ClusterHandle, running: Sender<Running>) {
             .filter(|(_, task)| !task.state.has_ended())
             .collect();
         open.sort_by_key(|(id, task)| (!runners.contains_key(*id), task.number));
-        let (known, mut counts) = (std::mem::take(&mut queues), [0; 3]);
+        let (known, mut counts) = (std::mem::take(&mut queues), [0; 4]);
         for (id, task) in open {
-            if task.node == handle.me && !task.is_cancelled && is_unscheduled(&view.state, task) {
+            if task.node == handle.me
+                && !task.is_cancelled
+                && (is_unscheduled(&view.state, task) || is_needless_round(&view.state, task))
+            {
                 // The next round tries again.
                 handle
                     .propose(attempt(id, task.attempt).step(now(), TaskStep::Cancel))
@@ -255,7 +279,9 @@ pub(crate) async fn run(handle: ClusterHandle, running: Sender<Running>) {
                     .ok();
             }
             // Until its first lease, a node refuses the requests of runners.
-            let may_begin = task.node == handle.me && handle.cluster.since_lease().is_some();
+            let may_begin = task.node == handle.me
+                && handle.cluster.since_lease().is_some()
+                && view.state.may_begin(task);
             if runners.contains_key(id) || task.state == TaskState::Waiting && may_begin {
                 let queue = *queues
                     .entry(task.number)

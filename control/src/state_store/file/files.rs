@@ -19,8 +19,8 @@ use crate::durable;
 use crate::envelope::{self, Unreadable};
 use crate::state_store::{View, check};
 
-const FILE: &str = "state.json";
-const CHANGES: &str = "changes.jsonl";
+pub(super) const FILE: &str = "state.json";
+pub(super) const CHANGES: &str = "changes.jsonl";
 const MAGIC: &str = "unibody state";
 /// Bytes that are reserved for the next version, in addition to twice the size of the present one.
 const RESERVE: u64 = 64 << 10;
@@ -380,7 +380,7 @@ fn first_view(mut state: State) -> Arc<View> {
     })
 }
 
-fn encode(state: &State) -> Vec<u8> {
+pub(crate) fn encode(state: &State) -> Vec<u8> {
     envelope::seal(MAGIC, state.format, state)
 }
 

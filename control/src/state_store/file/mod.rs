@@ -12,11 +12,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use files::LocalState;
 pub use files::fuzz_state;
-pub(crate) use files::{ExecuteError, OpenError, open_error};
+pub(crate) use files::{ExecuteError, OpenError, encode, open_error};
 use unibody_client::text::chain;
 use unibody_state::{Applied, Command, Refused};
 
 use super::{Answer, StateStore, View};
+
+/// The file of the state, and that of its changes.
+pub(crate) const FILES: [&str; 2] = [files::FILE, files::CHANGES];
 
 /// The control state in a directory, or only in memory.
 pub(crate) struct FileStore(Mutex<Inner>);

@@ -105,7 +105,7 @@ fn due(state: &State, fills: &[(Disk, u64)], now: u64) -> Vec<Chore> {
             .schedule
             .periods()
             .into_iter()
-            .filter(|&(_, count)| count > 0)
+            .filter(|&(_, count)| count > 0 && state.follower_of(name).is_none())
         {
             if volume.past.snapshot(&scheduled_name(period, now)).is_none() {
                 let (kind, name) = state

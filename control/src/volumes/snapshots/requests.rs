@@ -227,7 +227,12 @@ pub(super) fn take(
         keep,
     };
     state.check_purpose(&purpose, volumes)?;
-    if name.starts_with(BACKUP_PREFIX) && keep != Keep::Forever {
+    // A new recovery point replaces the old one, which frees space.
+    let is_point = keep == Keep::Forever
+        && volumes
+            .iter()
+            .all(|volume| state.follower_of(&volume.name).is_some());
+    if is_point || name.starts_with(BACKUP_PREFIX) && keep != Keep::Forever {
         return cut(site, volumes, &purpose);
     }
     let fills = site.fills(state);

@@ -82,6 +82,7 @@ impl State {
                         last,
                         since,
                         inherited: true,
+                        paused: self.standbys.contains_key(name),
                     });
                 }
             }

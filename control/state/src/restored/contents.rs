@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use unibody_dataplane::code::Scheme;
-use unibody_dataplane::ids::{Generation, LayerId, VolumeId};
+use unibody_dataplane::ids::{ChunkKey, Generation, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::Store;
@@ -12,7 +13,8 @@ use super::{Found, Report, RestoredCommand};
 use crate::{Command, Disk, FORMAT_WITH_STAMPS, State, Volume};
 
 /// What a disk had recorded about volumes and replicas at one moment.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Listed", into = "Listed")]
 pub struct DiskContents {
     /// For each volume, the generation of the last owner that the disk has accepted.
     pub seals: BTreeMap<VolumeId, Generation>,
@@ -26,6 +28,83 @@ pub struct DiskContents {
     pub configs: BTreeMap<(VolumeId, LayerId), u32>,
     /// For each volume, its chunks that may have data in stripes, each with the configuration of its guard.
     pub guarded: BTreeMap<VolumeId, Vec<(u32, u32)>>,
+}
+
+/// The form in which machines exchange them in a rescue.
+#[derive(Serialize, Deserialize)]
+struct Listed {
+    seals: Vec<(u32, u32)>,
+    writers: Vec<(u32, u32)>,
+    stamps: Vec<(u32, Stamp)>,
+    replicas: Vec<([u32; 4], Option<u32>)>,
+    guarded: Vec<(u32, Vec<(u32, u32)>)>,
+}
+
+impl From<DiskContents> for Listed {
+    fn from(all: DiskContents) -> Self {
+        let words = |ChunkRef { key, incarnation }| [key.volume.0, key.layer.0, key.chunk, incarnation];
+        Listed {
+            seals: all.seals.into_iter().map(|(id, seal)| (id.0, seal.0)).collect(),
+            writers: all
+                .writers
+                .into_iter()
+                .map(|(id, writer)| (id.0, writer))
+                .collect(),
+            stamps: all.stamps.into_iter().map(|(id, stamp)| (id.0, stamp)).collect(),
+            replicas: all
+                .replicas
+                .into_iter()
+                .map(|(chunk, standing)| (words(chunk), standing))
+                .collect(),
+            guarded: all
+                .guarded
+                .into_iter()
+                .map(|(id, chunks)| (id.0, chunks))
+                .collect(),
+        }
+    }
+}
+
+impl From<Listed> for DiskContents {
+    fn from(all: Listed) -> Self {
+        let chunk = |[volume, layer, chunk, incarnation]: [u32; 4]| ChunkRef {
+            key: ChunkKey {
+                volume: VolumeId(volume),
+                layer: LayerId(layer),
+                chunk,
+            },
+            incarnation,
+        };
+        let contents = DiskContents {
+            seals: all
+                .seals
+                .into_iter()
+                .map(|(id, seal)| (VolumeId(id), Generation(seal)))
+                .collect(),
+            writers: all
+                .writers
+                .into_iter()
+                .map(|(id, writer)| (VolumeId(id), writer))
+                .collect(),
+            stamps: all
+                .stamps
+                .into_iter()
+                .map(|(id, stamp)| (VolumeId(id), stamp))
+                .collect(),
+            replicas: all
+                .replicas
+                .into_iter()
+                .map(|(words, standing)| (chunk(words), standing))
+                .collect(),
+            guarded: all
+                .guarded
+                .into_iter()
+                .map(|(id, chunks)| (VolumeId(id), chunks))
+                .collect(),
+            configs: BTreeMap::new(),
+        };
+        contents.indexed()
+    }
 }
 
 impl DiskContents {
@@ -48,13 +127,18 @@ impl DiskContents {
                 .or_default()
                 .push((key.chunk, config));
         }
-        contents.replicas.sort_unstable_by_key(|(chunk, _)| chunk.key);
-        for (chunk, in_sync) in &contents.replicas {
-            let last = contents.configs.entry((chunk.key.volume, chunk.key.layer));
+        contents.indexed()
+    }
+
+    /// Sorts the replicas, and fills `configs` from them.
+    fn indexed(mut self) -> Self {
+        self.replicas.sort_unstable_by_key(|(chunk, _)| chunk.key);
+        for (chunk, in_sync) in &self.replicas {
+            let last = self.configs.entry((chunk.key.volume, chunk.key.layer));
             let last = last.or_default();
             *last = in_sync.unwrap_or(0).max(chunk.incarnation).max(*last);
         }
-        contents
+        self
     }
 
     /// The generation of the last owner of a volume that the disk has accepted, and the last configuration that the

@@ -3,7 +3,9 @@
 mod coded;
 mod moves;
 mod moves_model;
+mod recovery;
 mod rules;
 mod salvage;
 mod snapshots;
+mod standby;
 mod tasks;

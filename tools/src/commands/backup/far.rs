@@ -9,7 +9,9 @@ use unibody_jobs::backup::{Access, Backup, ListBackups, Stored, is_vm, without_l
 use unibody_jobs::task::{Files, Remote};
 use unibody_state::Secret;
 
-use super::{BackupArgs, BackupCommand, report_list, report_restore, report_run, report_verify};
+use super::{
+    BackupArgs, BackupCommand, RepositoryArgs, report_list, report_restore, report_run, report_verify,
+};
 use crate::commands::detach::DetachArgs;
 use crate::output::Out;
 
@@ -169,21 +171,35 @@ impl<'a> Far<'a> {
     }
 
     fn connect(&self) -> Result<()> {
-        let access = self.args.repository.access()?;
+        self.args
+            .repository
+            .connect_cluster(&self.client, &self.location, &self.caller)
+    }
+}
+
+impl RepositoryArgs {
+    /// Has a node open or create the repository, and keep its secrets.
+    pub(in crate::commands) fn connect_cluster(
+        &self,
+        client: &Client,
+        location: &str,
+        caller: &Caller,
+    ) -> Result<()> {
+        let access = self.access()?;
         let variables = access
             .variables
             .into_iter()
-            .filter(|_| self.location.starts_with("s3:"));
+            .filter(|_| location.starts_with("s3:"));
         let work = Work::ConnectRepository(Connecting {
-            location: self.location.clone(),
+            location: location.into(),
             password: access.password.map(Secret),
             variables: variables.map(|(name, value)| (name, Secret(value))).collect(),
             ssh_key: access.ssh_key.map(Secret),
             known_hosts: access.known_hosts,
         });
-        let done = Remote::submit(&self.client, &work, &Files::default(), &self.caller)
-            .and_then(|mut task| task.follow());
+        let done =
+            Remote::submit(client, &work, &Files::default(), caller).and_then(|mut task| task.follow());
         done.map(drop)
-            .map_err(|error| error.context(format!("the cluster can not be connected to {}", self.location)))
+            .map_err(|error| error.context(format!("the cluster can not be connected to {location}")))
     }
 }

@@ -113,7 +113,7 @@ fn parse_percent(text: &str) -> Result<u8, &'static str> {
 }
 
 #[derive(Args)]
-struct RepositoryArgs {
+pub(super) struct RepositoryArgs {
     /// The repository: a directory, s3:HOST/BUCKET, sftp:USER@HOST:PATH or rclone:REMOTE:PATH [default: the only one that
     /// the node knows].
     #[arg(long, visible_alias = "from", global = true, value_name = "REPOSITORY")]
@@ -161,7 +161,7 @@ fn variable(name: &str) -> Result<Option<String>> {
 
 impl RepositoryArgs {
     /// The repository without its secrets.
-    fn place(&self) -> Access {
+    pub(super) fn place(&self) -> Access {
         Access {
             location: self.to.clone(),
             ..Access::default()

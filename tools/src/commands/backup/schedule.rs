@@ -260,13 +260,18 @@ fn keeps_text(keep: Retention) -> String {
 
 fn text(settings: &BackupSettings) -> String {
     let row = |one: &BackupSchedule| {
-        let last = one
-            .last
-            .as_ref()
-            .map_or("not yet".into(), |last| match &last.error {
+        let last = one.last.as_ref().map_or(
+            if one.paused {
+                "paused: it is a standby"
+            } else {
+                "not yet"
+            }
+            .into(),
+            |last| match &last.error {
                 Some(error) => format!("{} FAILED: {error}", local_time(last.time)),
                 None => local_time(last.time),
-            });
+            },
+        );
         let of = match (one.inherited, one.job.vm) {
             (true, _) => "VM (--all)",
             (_, true) => "VM",

@@ -36,7 +36,7 @@ impl Files {
     }
 
     /// The hashes of the parts of a file.
-    fn parts(&self, path: &str) -> Result<&[DataId]> {
+    pub(super) fn parts(&self, path: &str) -> Result<&[DataId]> {
         let node = self.nodes.get(path);
         let node = node.with_context(|| format!("{path} is damaged or missing"))?;
         Ok(node.content.as_deref().unwrap_or_default())
@@ -128,7 +128,7 @@ impl Index {
         amount
     }
 
-    fn lengths(&self, files: &Files, path: &str) -> Result<Vec<usize>> {
+    pub(super) fn lengths(&self, files: &Files, path: &str) -> Result<Vec<usize>> {
         let lengths: Option<_> = files.parts(path)?.iter().map(|id| self.length(id)).collect();
         lengths.with_context(|| format!("data of {path} is damaged or missing"))
     }
@@ -153,7 +153,7 @@ impl Index {
     }
 
     /// Reads all parts, also after one has failed. Fails if the repository is out of reach, since that is no damage.
-    fn read_parts(&self, ids: &[DataId]) -> Result<Vec<Result<Bytes>>> {
+    pub(super) fn read_parts(&self, ids: &[DataId]) -> Result<Vec<Result<Bytes>>> {
         let read = |ids: &[DataId]| ids.iter().map(|id| self.read_part(id)).collect::<Vec<_>>();
         let shares = std::thread::scope(|scope| {
             let shares = ids.chunks(ids.len().div_ceil(READERS).max(1));

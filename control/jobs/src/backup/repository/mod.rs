@@ -3,7 +3,7 @@
 //! A backup is one of restic's snapshots. It has the tags `unibody` and `vm` or `volume`, and one directory with the name
 //! of its VM or volume. Paths in this module are relative to that directory.
 //!
-//! * `backend`: the files as the library sees them; `index`: what it reads
+//! * `backend`: the files as the library sees them; `index`: what it reads; `patch`: only the parts that a volume lacks
 //! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack
 //! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
 
@@ -14,6 +14,7 @@ mod lock;
 mod mend;
 mod pack;
 mod packer;
+mod patch;
 mod prune;
 mod writer;
 
@@ -39,6 +40,10 @@ use crate::caller::Caller;
 
 const TAG: &str = "unibody";
 const SCHEDULED: &str = "scheduled";
+const HANDED_OVER: &str = "handed-over";
+const TAKEN_OVER: &str = "taken-over";
+/// The beginning of the tag with [`Label::site`].
+const SITE: &str = "site=";
 /// The beginning of the tag with [`Backup::order`]. A backup has it only if that is not its time.
 const ORDER: &str = "order=";
 
@@ -53,6 +58,22 @@ pub struct Label {
     pub scheduled: bool,
     /// Seconds since 1970.
     pub time: u64,
+    /// The cluster that has made it, for a VM. Older versions leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
+    /// That cluster has stopped the VM for good, so that another can start it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub handed_over: bool,
+    /// It repeats such a backup, and that cluster runs the VM from now on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub taken_over: bool,
+}
+
+impl Label {
+    /// Whether it may be of this site.
+    pub(super) fn is_from(&self, site: &Option<String>) -> bool {
+        self.site.is_none() || self.site == *site
+    }
 }
 
 /// A backup in a repository.
@@ -93,6 +114,13 @@ impl Backup {
                 name: path.strip_prefix('/')?.to_owned(),
                 vm: snapshot.tags.contains("vm"),
                 scheduled: snapshot.tags.contains(SCHEDULED),
+                site: snapshot
+                    .tags
+                    .iter()
+                    .find_map(|tag| tag.strip_prefix(SITE))
+                    .map(str::to_owned),
+                handed_over: snapshot.tags.contains(HANDED_OVER),
+                taken_over: snapshot.tags.contains(TAKEN_OVER),
                 time: snapshot.time.timestamp().as_second().try_into().ok()?,
             },
             data: summary.map_or(0, |summary| summary.total_bytes_processed),
@@ -332,7 +360,13 @@ impl Repository {
             .clamp(second, Timestamp::new(second.as_second(), 999_999_999)?);
         snapshot.time = time.to_zoned(snapshot.time.time_zone().clone());
         let tags = [TAG, if label.vm { "vm" } else { "volume" }].into_iter();
-        for tag in tags.chain(label.scheduled.then_some(SCHEDULED)) {
+        let site = label.site.map(|site| format!("{SITE}{site}"));
+        let more = [
+            label.scheduled.then_some(SCHEDULED),
+            label.handed_over.then_some(HANDED_OVER),
+            site.as_deref(),
+        ];
+        for tag in tags.chain(more.into_iter().flatten()) {
             snapshot.tags.add(tag.to_owned());
         }
         if let Some(last) = after.filter(|last| last.order >= time.as_nanosecond()) {
@@ -376,6 +410,47 @@ impl Repository {
             return Err(lost);
         }
         Ok(backup)
+    }
+
+    /// Repeats the backup of a handover as one of this site, so that no other site starts the VM. Of two that try, each sees the
+    /// other or is seen by it.
+    pub(super) fn take_over(&self, handover: &Backup, site: &str) -> Result<()> {
+        let _lock = self.lock()?;
+        let sealed = self.backend.read(FileType::Snapshot, &handover.id.parse()?)?;
+        let mut snapshot = self
+            .cipher
+            .open_json::<SnapshotFile>(&sealed)?
+            .context("the backup is damaged")?;
+        snapshot.tags = Default::default();
+        for tag in [
+            TAG,
+            "vm",
+            TAKEN_OVER,
+            &format!("{SITE}{site}"),
+            &format!("{ORDER}{}", handover.order.saturating_add(1)),
+        ] {
+            snapshot.tags.add(tag.to_owned());
+        }
+        snapshot
+            .summary
+            .iter_mut()
+            .for_each(|summary| summary.data_added_packed = 0);
+        let sealed = self.cipher.seal_json(&snapshot)?;
+        self.backend.write(FileType::Snapshot, &hash(&sealed), &sealed)?;
+        let all = self.backups()?;
+        let later = all.iter().filter(|one| {
+            one.label.vm && one.label.name == handover.label.name && one.order > handover.order
+        });
+        let (own, others): (Vec<_>, Vec<_>) =
+            later.partition(|one| one.label.taken_over && one.label.site.as_deref() == Some(site));
+        if !others.is_empty() {
+            self.forget(&own)?;
+            bail!(
+                "another site takes VM {} over at the same time: see `unibody status` there",
+                handover.label.name
+            );
+        }
+        Ok(())
     }
 
     /// Removes backups. Their data stays until [`Repository::prune`], so this disturbs nobody and needs no lock.

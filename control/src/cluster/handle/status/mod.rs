@@ -1,5 +1,6 @@
 //! The status of the whole cluster: the control state, combined with the reports of the nodes.
 
+mod standbys;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +58,14 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
         space: room::space(state),
         networks: networks::summaries(state, &reported),
         format: state.format,
+        site: state
+            .keys
+            .site()
+            .filter(|_| state.format >= unibody_state::FORMAT_WITH_RECOVERY),
+        shutdown: crate::cluster::shutdown::status(state),
+        standbys: (state.standbys.iter())
+            .map(|(name, one)| standbys::summary(state, name, one, crate::clock::now()))
+            .collect(),
         risks: (state.nodes.len() > 1).then(|| {
             headroom::risks(state, &Vec::from_iter(raft.voters.iter().copied()), |node| {
                 reported.contains_key(&node)
@@ -65,6 +74,12 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
     };
     let volumes = status.volumes.iter().map(|one| &one.volume);
     status.warnings.extend(conditions::backlog_warnings(volumes));
+    let others = [conditions::of_standbys(&status), conditions::of_shutdown(&status)]
+        .into_iter()
+        .flatten();
+    status
+        .warnings
+        .extend(others.map(|one| format!("{}. {}", one.title, one.text)));
     status
 }
 
@@ -347,6 +362,9 @@ pub(crate) async fn explain_waiting(
     reported: &Reported,
     vms: &mut [VmSummary],
 ) {
+    if state.shutdown.is_some() {
+        return;
+    }
     let mut question = fit::question(state, |node| reported.contains_key(&node));
     question
         .vms

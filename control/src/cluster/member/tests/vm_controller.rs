@@ -5,6 +5,7 @@ use unibody_state::VmSpec;
 use unibody_state::fixtures::{numbered_node, run_vm};
 
 use super::*;
+use crate::cluster::member::vm_wishes::SHUTDOWN_TIMEOUT;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

@@ -578,6 +578,16 @@ fn run(cluster: bool, newest: bool, steps: &[Step]) -> Result<(), TestCaseError>
         prop_assert_eq!(&state, &copy, "equal commands gave different states");
         prop_assert_eq!(state.check(), Ok(()));
         prop_assert_eq!(state.check_counts(), Ok(()));
+        let mut delta = crate::Delta::between(&State::default(), &before);
+        delta.extend(crate::Delta::between(&before, &state));
+        let events = state.events.clone();
+        prop_assert_eq!(
+            &State {
+                events,
+                ..delta.into_state()
+            },
+            &state
+        );
         let (reported, differs) = (state.take_changed(), difference(&before, &state));
         let mut both = reported.clone();
         both.extend(&differs);

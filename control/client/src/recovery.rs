@@ -1,0 +1,32 @@
+//! The shutdown of a cluster, and its recovery key.
+
+use serde::{Deserialize, Serialize};
+use unibody_state::{Secret, ShutdownOrder, ShutdownPhase};
+use utoipa::ToSchema;
+
+/// A shutdown, from its order until the cluster resumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ShutdownStatus {
+    /// What was asked for.
+    pub order: ShutdownOrder,
+    /// How far it has come.
+    pub phase: ShutdownPhase,
+    /// What the cluster is doing or waiting for.
+    pub text: String,
+}
+
+/// A request for the recovery key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeyExport {
+    /// Overwrite ledgers that have a newer control state than the one in use.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The key that `unibody cluster rescue` needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExportedKey {
+    /// One line of text.
+    pub key: Secret,
+}

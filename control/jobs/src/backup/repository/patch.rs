@@ -1,0 +1,111 @@
+//! Reads only those parts of a file that a local copy lacks.
+
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use anyhow::{Context, Result, ensure};
+use rustic_core::DataId;
+
+use super::cipher::hash;
+use super::index::{Files, Index};
+
+/// What a bit of a mask stands for.
+const MIB: usize = unibody_client::snapshots::CHANGE_PART_BYTES as usize;
+
+/// A range of a file, and the hash of its bytes.
+type Part = (Range<usize>, DataId);
+
+/// A file of a backup. Without one, all bytes are zero.
+type File<'a> = Option<(&'a Files, &'a str)>;
+
+fn zeros(len: usize) -> DataId {
+    static USUAL: LazyLock<DataId> = LazyLock::new(|| hash(&vec![0; MIB]).into());
+    if len == MIB {
+        *USUAL
+    } else {
+        hash(&vec![0; len]).into()
+    }
+}
+
+fn mask(range: &Range<usize>) -> u16 {
+    (range.start / MIB..range.end.div_ceil(MIB))
+        .map(|bit| 1 << bit)
+        .sum()
+}
+
+/// What has to be written.
+#[derive(Default)]
+pub(in crate::backup) struct Patch {
+    /// The file, but only the MiBs in `mask` count.
+    pub(in crate::backup) bytes: Vec<u8>,
+    pub(in crate::backup) mask: u16,
+    /// The bytes that were read from the repository, uncompressed.
+    pub(in crate::backup) fetched: usize,
+}
+
+impl Index {
+    /// The parts of a file, with zeros up to `len`.
+    fn padded(&self, file: File<'_>, len: usize) -> Result<Vec<Part>> {
+        let (mut parts, mut at) = (Vec::new(), 0);
+        if let Some((files, path)) = file {
+            for (id, length) in files.parts(path)?.iter().zip(self.lengths(files, path)?) {
+                parts.push((at..at + length, *id));
+                at += length;
+            }
+            ensure!(at <= len, "{path} has a wrong size");
+        }
+        while at < len {
+            let end = (at + 1).next_multiple_of(MIB).min(len);
+            parts.push((at..end, zeros(end - at)));
+            at = end;
+        }
+        Ok(parts)
+    }
+
+    /// How `len` local bytes become the file `new`. They equal `old`, except for the MiBs in `unknown`. `read` fills the MiBs of a mask.
+    pub(in crate::backup) fn patch(
+        &self,
+        [old, new]: [File<'_>; 2],
+        len: usize,
+        mut unknown: u16,
+        read: impl FnOnce(u16, &mut [u8]) -> Result<()>,
+    ) -> Result<Patch> {
+        let (old, mut new) = (self.padded(old, len).unwrap_or_default(), self.padded(new, len)?);
+        new.retain(|part| mask(&part.0) & unknown != 0 || !old.contains(part));
+        if new.is_empty() {
+            return Ok(Patch::default());
+        }
+        // A repository that restic has created cuts files by their content. Whole MiBs are written, so the rest must be read.
+        if new
+            .iter()
+            .any(|(range, _)| range.start % MIB != 0 || range.end != (range.start + MIB).min(len))
+        {
+            unknown = u16::MAX;
+        }
+        let mut patch = Patch {
+            bytes: vec![0; len],
+            ..Patch::default()
+        };
+        read(unknown, &mut patch.bytes)?;
+        new.retain(|(range, id)| mask(range) & unknown == 0 || hash(&patch.bytes[range.clone()]) != **id);
+        for (range, _) in &new {
+            patch.mask |= mask(range);
+            patch.bytes[range.clone()].fill(0);
+        }
+        let (ranges, ids): (Vec<_>, Vec<_>) = new
+            .into_iter()
+            .filter(|(range, id)| *id != zeros(range.len()))
+            .unzip();
+        for (range, part) in ranges.into_iter().zip(self.read_parts(&ids)?) {
+            let part =
+                part.context("the backup is damaged or can not be read: see `unibody backup verify`")?;
+            ensure!(
+                part.len() == range.len(),
+                "the index of the repository has a wrong size"
+            );
+            patch.fetched += part.len();
+            patch.bytes[range].copy_from_slice(&part);
+        }
+        Ok(patch)
+    }
+}
