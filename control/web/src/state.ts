@@ -20,6 +20,8 @@ export const hasData = computed(() => !!live.value);
 export const nodes = computed(() => (live.value?.status.nodes ?? []).toSorted((a, b) => compareNames(a.name, b.name)));
 export const disks = computed(() => live.value?.status.disks ?? []);
 export const networks = computed(() => live.value?.status.networks ?? []);
+export const shutdown = computed(() => live.value?.status.shutdown);
+export const standbys = computed(() => live.value?.status.standbys ?? []);
 export const unprotected = computed(() => live.value?.status.unprotected ?? []);
 export const conditions = computed(() => live.value?.conditions ?? []);
 /** The conditions that need a person, without their effects. */

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import * as access from './story/access.mjs';
 import { commands } from './story/commands.mjs';
+import * as disasters from './story/disasters.mjs';
 import * as failures from './story/failures.mjs';
 import * as looks from './story/looks.mjs';
 import * as rarer from './story/rarer.mjs';
@@ -38,6 +39,9 @@ const STORY = {
     'an ISO is recognised, and ejected': rarer.installer,
     'an image comes from a URL, and a task is cancelled': rarer.download,
     'backups are scheduled, verified and deleted': rarer.backups,
+    'a VM is handed over, and fails over': disasters.standby,
+    'a repository is disconnected': rarer.disconnect,
+    'the cluster exports its key, shuts down and resumes': disasters.shutdown,
     'nodes and the cluster are managed': rarer.upkeep,
     'a long list draws only the rows in view': rarer.longList,
     'an old session is asked for its password': rarer.passwordAgain,

@@ -9,7 +9,15 @@ import { CODES, namesOf } from './parts';
 export const cancelAction = (task: Task): Action => ({
   label: 'Cancel task',
   title: `Cancel “${task.title}”`,
-  role: ['drill', 'add-disk', 'forget-backup', 'connect-repository', 'scheduled-backup'].includes(task.kind)
+  role: [
+    'drill',
+    'add-disk',
+    'forget-backup',
+    'connect-repository',
+    'scheduled-backup',
+    'standby',
+    'standby-round',
+  ].includes(task.kind)
     ? 'admin'
     : 'operator',
   applies: isOpen(task) && !task.cancelled,

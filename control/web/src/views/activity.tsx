@@ -17,7 +17,8 @@ import { TaskBadge, TaskProgress } from '../ui/progress';
 import { type Column, Table } from '../ui/table';
 import { readable } from './readable';
 
-const userOf = (task: Task) => task.user || (task.kind === 'scheduled-backup' ? 'Schedule' : 'API token');
+const userOf = (task: Task) =>
+  task.user || (['scheduled-backup', 'standby-round'].includes(task.kind) ? 'Schedule' : 'API token');
 const took = (task: Task) => task.ended && duration(Math.max(1, task.ended - task.time));
 const opener = (text: string, title: string, body: ComponentChildren) => (
   <button type="button" class="link" title={text} onClick={() => openDialog(title, body)}>

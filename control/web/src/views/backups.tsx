@@ -9,11 +9,12 @@ import { bytes, capital, count, matcher, scheduleText, shortDate, timingText } f
 import { ActionButton, Menu, menuColumn } from '../forms/menu';
 import { OpenTasks } from '../forms/open-tasks';
 import { parameter } from '../router';
-import { allVolumes, backupSettings, conditions, may, repositories, vms } from '../state';
+import { allVolumes, backupSettings, conditions, may, repositories, standbys, vms } from '../state';
 import type { Api, Backup } from '../types';
 import { Card, Empty, Filter, Item, Loading, Page, UrlSwitch } from '../ui/layout';
 import { Badge, LinkTo, Notice, When } from '../ui/marks';
 import { type Column, Table } from '../ui/table';
+import { Standbys } from './standbys';
 
 const existing = computed(() => ({ vms: new Set(namesOf(vms.value)), volumes: new Set(namesOf(allVolumes.value)) }));
 type Named = { name: string; vm: boolean };
@@ -45,11 +46,15 @@ const OF_SCHEDULES: Column<Api['BackupSchedule']>[] = [
   { title: 'Repository', from: 900, cell: ({ job }) => job.location },
   {
     title: 'Last run',
-    cell: ({ last }) =>
-      last && (
-        <>
-          <Badge state={last.error ? 'failed' : 'done'} /> <When time={last.time} />
-        </>
+    cell: ({ last, paused }) =>
+      paused ? (
+        <Badge state="paused" />
+      ) : (
+        last && (
+          <>
+            <Badge state={last.error ? 'failed' : 'done'} /> <When time={last.time} />
+          </>
+        )
       ),
   },
 ];
@@ -128,7 +133,8 @@ export function BackupList() {
             .map((one) => one.text),
         ].join('\n')}
       />
-      <OpenTasks where={(task) => /backup|restore/.test(task.kind)} />
+      <OpenTasks where={(task) => /backup|restore|standby/.test(task.kind)} />
+      {standbys.value.length > 0 && <Standbys />}
       <Card flush>
         {backups?.length ? (
           <>
@@ -174,6 +180,7 @@ export function BackupList() {
           />
         )}
       </Card>
+      {!standbys.value.length && <Standbys />}
     </Page>
   );
 }

@@ -33,6 +33,8 @@ function subjects({ vms, volumes, tasks, status }, repository) {
     historyActions: both(),
     backupScheduleAction: both(),
     backupRuleAction: each(repository),
+    handOverAction: each('echo'),
+    standbyActions: each({ name: 'echo', lag_max: 60 }),
     cloneAction: both(),
     limitAction: both(),
     snapshotActions: both('first'),

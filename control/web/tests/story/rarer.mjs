@@ -44,7 +44,7 @@ export async function download({ admin }) {
   server.closeAllConnections();
 }
 
-export async function backups({ admin, cluster }) {
+export async function backups({ admin }) {
   await admin.go('backups');
   await admin.choose('the backup of copy', 'Verify');
   await admin.choose('the backup of copy', 'Delete', { 'Type “copy” to confirm': 'copy' });
@@ -59,6 +59,9 @@ export async function backups({ admin, cluster }) {
     'VMs to leave out': 'copy',
   });
   await admin.sees('Runs at 02:00 Asia/Kolkata, and keeps 7 daily, 4 weekly, 12 monthly. Leaves out copy.');
+}
+
+export async function disconnect({ admin, cluster }) {
   await admin.go('settings/repositories');
   await admin.choose(`${cluster.dir}/backups`, 'Disconnect', { 'Type “disconnect” to confirm': 'disconnect' });
   await admin.sees('No backup repository yet');

@@ -28,6 +28,8 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
     'disk-failed': ['Show nodes', '#/nodes'],
     network: ['Show networks', '#/networks'],
     backup: ['Show backups', '#/backups'],
+    standby: ['Show standbys', '#/backups'],
+    shutdown: ['Show shutdown', '#/settings/cluster'],
     certificate: ['Show certificate', '#/settings/certificate'],
     alerts: ['Show alerts', '#/settings/alerts'],
     headroom: ['Show nodes', '#/nodes'],

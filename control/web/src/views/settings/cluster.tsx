@@ -1,11 +1,12 @@
 // Alerts, certificates, and the settings of the cluster.
 
 import { certificateActions } from '../../actions/access';
+import { recoveryActions } from '../../actions/recovery';
 import { BALANCING, newReceiverAction, receiverActions, settingActions } from '../../actions/settings';
 import { useGet } from '../../api/client';
 import { ago, capital, count, date } from '../../format';
 import { ActionButton } from '../../forms/menu';
-import { unprotected } from '../../state';
+import { shutdown, unprotected } from '../../state';
 import type { Api } from '../../types';
 import { Card, Empty, Facts, Item, Loading } from '../../ui/layout';
 import { download, Prose } from '../../ui/marks';
@@ -116,6 +117,27 @@ const Unprotected = () =>
     </Card>
   ) : null;
 
+function Recovery() {
+  const { key, shutDown, resume } = recoveryActions();
+  return (
+    <Card flush title="Shutdown and recovery">
+      <Item
+        title="Shutdown"
+        tone={shutdown.value ? 'warn' : undefined}
+        text={
+          <Prose text={`${shutdown.value?.text ?? 'Stops all VMs in order, so that nothing is rebuilt afterwards'}.`} />
+        }
+      >
+        <ActionButton action={shutDown} />
+        <ActionButton primary action={resume} />
+      </Item>
+      <Item title="Recovery key" text="With it, the data disks alone bring the cluster back.">
+        <ActionButton action={key} />
+      </Item>
+    </Card>
+  );
+}
+
 export function ClusterSettings() {
   const settings = useGet<Api['Settings']>('/v1/settings');
   const code = useGet<Api['DefaultCode']>('/v1/settings/code').data?.code;
@@ -146,6 +168,7 @@ export function ClusterSettings() {
           </Item>
         )}
       </Card>
+      <Recovery />
       <Unprotected />
     </>
   );

@@ -1,6 +1,7 @@
 // One VM: its state, its controls, and its tabs.
 
 import { useMemo, useRef } from 'preact/hooks';
+import { handOverAction } from '../../actions/standbys';
 import { addVolumeAction, capOf, removeVolumeAction, vmActions } from '../../actions/vms';
 import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
@@ -161,7 +162,7 @@ export function VmPage({ name, tab }: { name: string; tab: string }) {
             <ActionButton primary action={resume} />
             <ActionButton action={stop} />
             <ActionButton action={move} />
-            <Menu of={name} actions={() => others} />
+            <Menu of={name} actions={() => ({ ...others, handOver: handOverAction(name) })} />
           </>
         )
       }
