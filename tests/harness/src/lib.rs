@@ -6,6 +6,7 @@
 
 mod cluster;
 mod coded;
+mod disaster;
 pub mod figures;
 mod full;
 pub mod guest;

@@ -6,6 +6,7 @@ mod cluster_coded;
 mod cluster_moves;
 #[cfg(feature = "planted")]
 mod cluster_planted;
+mod cluster_rescued;
 mod cluster_snapshots;
 mod counts;
 mod epochs_model;
@@ -18,6 +19,7 @@ mod node_discards;
 mod node_full;
 #[cfg(feature = "planted")]
 mod node_planted;
+mod node_rescued;
 mod node_restored;
 mod node_snapshots;
 mod salvage;

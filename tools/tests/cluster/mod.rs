@@ -2,6 +2,7 @@
 //! real processes, each in a network namespace of its own. `UNIBODY_DRILL_SECONDS` makes the first test longer.
 
 mod coded;
+mod disaster;
 pub(crate) mod drills;
 mod fake_guest;
 mod fencing;

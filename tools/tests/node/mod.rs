@@ -23,6 +23,7 @@ mod promises;
 mod queues;
 mod released;
 mod replicas;
+mod rescue;
 mod restart;
 mod restored;
 mod salvage;

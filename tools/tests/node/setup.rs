@@ -68,6 +68,27 @@ fn the_wizard_repeats_questions_and_formats_only_what_it_may_erase() {
 }
 
 #[test]
+fn the_wizard_leads_to_a_rescue() {
+    let place = Place::new();
+    let (disk, key) = (place.disk("a", "64M"), place.str("key"));
+    fs::write(
+        &key,
+        serve(&place, &[&disk], &[]).run(&["cluster", "recovery-key"]),
+    )
+    .unwrap();
+    // The rescue refuses this directory, whatever disks the machine has.
+    let _node = Node::start(&["--state", &place.str("node"), "--disk", &place.disk("b", "64M")]);
+    let (result, asked) = setup(
+        &place,
+        &format!("rescue\n{}\n{key}\n", place.str("state/state.json")),
+    );
+    assert!(
+        asked.contains("this is no recovery key") && result.to_string().contains("the node still runs here"),
+        "{result}: {asked}"
+    );
+}
+
+#[test]
 fn the_wizard_formats_its_disks_together() {
     let place = Place::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| empty_disk(&place, name));

@@ -62,6 +62,8 @@ const RANGES: &str = "(binary_id(=unibody-tests::sim) & test(/(::seeds|seeds_rep
 const FULL_ONLY: &[&str] = &[
     "unibody-benches::bench/",
     "unibody-tools::program cluster::coded::a_guest_moves",
+    "unibody-tools::program cluster::disaster::linux::",
+    "unibody-tools::program cluster::disaster::the_site_drill",
     "unibody-tools::program cluster::guest::a_coded",
     "unibody-tools::program cluster::linux_life::",
     "unibody-tools::program cluster::moves::",
@@ -89,6 +91,7 @@ const COMPUTING: &[&str] = &[
 const GUESTS: &[&str] = &[
     "unibody-benches::bench/density",
     "unibody-benches::bench/volumes moves",
+    "unibody-tools::program cluster::disaster::linux::",
     "unibody-tools::program cluster::drills::a_guest_whose_memory",
     "unibody-tools::program cluster::drills::moves_under_qemu",
     "unibody-tools::program cluster::guest::",

@@ -87,6 +87,17 @@ pub(super) struct Consensus {
 }
 
 impl Consensus {
+    /// Begins anew with a state that does not follow from the log.
+    pub(super) fn begin_with(&mut self, state: State) {
+        *self = Consensus {
+            state,
+            term: self.term + 1,
+            log: std::mem::take(&mut self.log),
+            proposals: std::mem::take(&mut self.proposals),
+            ..Consensus::default()
+        };
+    }
+
     /// Whether no revocation is pending. One that was proposed while a node was cut off may still be committed later.
     pub(super) fn revokes_none(&self) -> bool {
         self.barred.is_empty()
@@ -176,7 +187,12 @@ impl Cluster {
         let heard = self
             .leader()
             .is_some_and(|leader| !self.sites[from].isolated && !self.blocked(from, leader));
-        if heard {
+        if heard
+            && self
+                .ledgers
+                .as_ref()
+                .is_none_or(|ledgers| token >= ledgers.first_proposal)
+        {
             self.append(Entry {
                 token: Some(token),
                 command,

@@ -476,6 +476,9 @@ impl Cluster {
                     self.stop(node, power)?;
                 }
             }
+            if power {
+                self.rescue()?;
+            }
         }
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! * `consensus`: the log, its leader, and leases. `agent`: how a node follows the committed state, and the owner's mirror.
 //!   `renew`: the next generation of the same owner.
 //! * `work`: guests. `faults`: failures and returns. `older`: disks that are replaced by older copies. `operator`: changes by an
-//!   operator. `snapshots`: cuts and their checks. `moves`: a guest that moves. `oracle`: the checks at the end.
+//!   operator. `snapshots`: cuts and their checks. `moves`: a guest that moves. `rescue`: lost directories. `oracle`: the checks at the end.
 //!
 //! The agent, the link and the consensus are small models that follow the rules of the real ones.
 //!
@@ -29,6 +29,7 @@ mod oracle;
 mod owner;
 pub mod profile;
 mod renew;
+mod rescue;
 mod snapshots;
 mod stores;
 mod tenants;
@@ -276,6 +277,8 @@ struct Cluster {
     seats: Vec<Seat>,
     /// Only in runs with moves.
     moves: Option<moves::Moves>,
+    /// Only in runs with rescues.
+    ledgers: Option<rescue::Ledgers>,
     /// Whether faults happen.
     faulty: bool,
     /// A node was destroyed, and its disks have not been declared lost yet. Until then no other fault may happen.
@@ -355,6 +358,15 @@ pub fn run_coded(seed: u64, trace: bool) -> Run {
         };
         let mut cluster = with_snapshots(drawn.coded(), trace);
         cluster.code_new_volume(world::NAME);
+        finish(cluster)
+    })
+}
+
+/// Runs a seed with snapshots and clones in which all nodes lose their directories.
+pub fn run_rescued(seed: u64, trace: bool) -> Run {
+    guarded(move || {
+        let mut cluster = with_snapshots(rescue::profile(seed), trace);
+        cluster.ledgers = Some(Default::default());
         finish(cluster)
     })
 }

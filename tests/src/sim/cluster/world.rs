@@ -36,6 +36,7 @@ impl Timeline for Cluster {
         self.now = time;
         self.stats.events += 1;
         self.stats.virtual_ms = time / 1000;
+        self.write_ledgers();
         match self.node_of(&event) {
             Some(node) if self.sites[node].paused != 0 => {
                 self.sites[node].backlog.push_back(event);
@@ -73,6 +74,7 @@ impl Cluster {
             tenants: Vec::new(),
             seats: Vec::new(),
             moves: None,
+            ledgers: None,
             faulty: true,
             loss_pending: false,
             victim: None,

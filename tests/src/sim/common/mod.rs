@@ -8,6 +8,7 @@ mod blocks;
 pub(crate) mod buffer;
 pub(crate) mod coded;
 pub mod content;
+pub(crate) mod copies;
 pub(crate) mod direct;
 pub mod disk;
 pub(crate) mod equal;

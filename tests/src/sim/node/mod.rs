@@ -172,6 +172,17 @@ pub fn run_restored(seed: u64, trace: bool) -> Run {
     })
 }
 
+/// Runs a seed in which each kill destroys the control state, which is rescued from a ledger.
+pub fn run_rescued(seed: u64, trace: bool) -> Run {
+    guarded(move || {
+        run_with(
+            restored::profile(seed),
+            |world| world.backups = Some(restored::Backups::as_ledgers()),
+            trace,
+        )
+    })
+}
+
 /// Runs a seed with snapshots, restores and clones.
 pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
     guarded(move || run(snapshots::profile(seed), trace))

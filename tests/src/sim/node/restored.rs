@@ -1,26 +1,34 @@
-//! Replaces the control state by a backup of any age while the data plane is down.
+//! Replaces the control state by a backup of any age, or rescues it, while the data plane is down.
 //!
 //! If the backup takes all volumes over, the run goes on with it, and the guest must find all its data. If it holds one back, the
 //! operator puts the newer state back. The agent's part is a model of `control/src/agent/disks/recovery/`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use unibody_dataplane::config::{Slot, SlotState};
-use unibody_dataplane::ids::{PowerId, VolumeId};
-use unibody_state::{Command, Disk, DiskContents, Mismatch, Named, RestoredCommand, State, standing};
+use unibody_dataplane::ids::PowerId;
+use unibody_state::{Command, Disk, FoundDisk, Mismatch, Named, RestoredCommand, State};
 
 use super::{Profile, World, coded, snapshots};
+use crate::sim::common::copies::{Copies, found, have_heard, rescue};
 use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
 use crate::sim::common::run::{Checked, note};
 
 /// The backups, and what the disks were told.
 #[derive(Default)]
 pub(super) struct Backups {
-    states: Vec<State>,
-    told: State,
-    /// The boot in which each disk was last told.
-    boots: BTreeMap<usize, u64>,
+    copies: Copies,
+    /// The state is lost instead, and rescued from a ledger that may lag.
+    rescues: bool,
+}
+
+impl Backups {
+    pub(super) fn as_ledgers() -> Self {
+        Backups {
+            rescues: true,
+            ..Backups::default()
+        }
+    }
 }
 
 /// The profile of a seed: in turn with snapshots and with a code, and always with kills. Of the others' seeds, those with
@@ -45,37 +53,38 @@ fn apply(state: &mut State, command: &Command) -> Checked {
     state.check().and(state.check_counts())
 }
 
-impl World {
-    /// Tells the disks which replicas are in sync, and backs up every changed state.
-    pub(super) fn follow_state(&mut self) {
-        let Some(Backups { states, told, boots }) = &mut self.backups else {
-            return;
-        };
-        let changed = self
-            .control
-            .volumes
-            .iter()
-            .map(|(name, now)| (told.volumes.get(name), now));
-        let changed = Vec::from_iter(
-            changed.filter(|(before, now)| before.is_none_or(|before| !Arc::ptr_eq(before, now))),
-        );
-        for (n, node) in self.nodes.iter_mut().enumerate() {
-            let Some(store) = &mut node.store else { continue };
-            if boots.insert(n, node.boot) != Some(node.boot) {
-                store.tell_standing(standing::missing(
-                    &self.control,
-                    node.uuid,
-                    &DiskContents::read(store),
-                ));
-            }
-            for (before, now) in &changed {
-                let chunks = standing::changed(before.map(|before| &**before), now);
-                store.tell_standing(standing::of_chunks(now, &chunks, node.uuid));
-            }
+/// What a node does with the disks that it opens.
+fn compare(state: &mut State, disks: &[(Disk, FoundDisk)]) -> Checked {
+    for (_, FoundDisk { contents, .. }) in disks {
+        for command in contents
+            .hold(state, state)
+            .into_iter()
+            .chain(contents.skip_numbers(state))
+        {
+            apply(state, &command)?;
         }
-        if !changed.is_empty() {
-            *told = self.control.clone();
-            states.push(self.control.clone());
+    }
+    for (id, name) in state.volumes.counts().held.clone() {
+        let reports = disks
+            .iter()
+            .map(|(disk, found)| found.contents.report(*disk, &state.volumes[&name]))
+            .collect();
+        apply(
+            state,
+            &Command::Restored(RestoredCommand::Report(Named { name, id }, reports)),
+        )?;
+    }
+    Ok(())
+}
+
+impl World {
+    pub(super) fn follow_state(&mut self) {
+        if let Some(backups) = &mut self.backups {
+            let stores = self
+                .nodes
+                .iter_mut()
+                .filter_map(|node| Some((node.uuid, node.boot, node.store.as_mut()?)));
+            backups.copies.follow(&self.control, stores);
         }
     }
 
@@ -84,11 +93,15 @@ impl World {
         let Some(backups) = self
             .backups
             .as_ref()
-            .filter(|backups| self.faulty && !backups.states.is_empty())
+            .filter(|backups| self.faulty && !backups.copies.states.is_empty())
         else {
             return Ok(());
         };
-        let mut state = backups.states[self.random.below(backups.states.len() as u64) as usize].clone();
+        let (rescues, count) = (backups.rescues, backups.copies.states.len());
+        let mut state = match rescues {
+            true => backups.copies.ledger(&mut self.random),
+            false => backups.copies.states[self.random.below(count as u64) as usize].clone(),
+        };
         let known = self
             .nodes
             .iter()
@@ -96,43 +109,18 @@ impl World {
         let (gone, there): (Vec<_>, Vec<_>) = known.partition(|node| node.gone);
         let read = there
             .iter()
-            .map(|node| Some((Disk(node.uuid), DiskContents::read(node.store.as_ref()?))));
+            .map(|node| Some(found(node.uuid, node.store.as_ref()?)));
         // The volumes would wait for a disk that is away.
         let Some(disks) = read.collect::<Option<Vec<_>>>() else {
             return Ok(());
         };
-        // A change that none of these disks has heard of is lost with the state, but the checker expects it.
-        let has_heard = |id, stamp| {
-            disks
-                .iter()
-                .any(|(_, contents)| contents.stamps.get(&VolumeId(id)) == Some(&stamp))
-        };
-        if !self
-            .control
-            .volumes
-            .values()
-            .all(|volume| has_heard(volume.id, volume.stamp))
-        {
+        if !have_heard(&disks, &self.control) {
             return Ok(());
         }
-        for (_, contents) in &disks {
-            for command in contents
-                .hold(&state, &state)
-                .into_iter()
-                .chain(contents.skip_numbers(&state))
-            {
-                apply(&mut state, &command)?;
-            }
-        }
-        for (id, name) in state.volumes.counts().held.clone() {
-            let reports = disks
-                .iter()
-                .map(|(disk, contents)| contents.report(*disk, &state.volumes[&name]))
-                .collect();
-            apply(
-                &mut state,
-                &Command::Restored(RestoredCommand::Report(Named { name, id }, reports)),
-            )?;
+        if rescues {
+            state = rescue(state, &disks)?;
+        } else {
+            compare(&mut state, &disks)?;
         }
         for node in gone {
             apply(

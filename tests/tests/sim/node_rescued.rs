@@ -1,0 +1,29 @@
+//! Runs the simulator of one node that loses its directory, and is rescued.
+
+use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::sim::node;
+
+const NODE: Simulator = Simulator {
+    test: "node_rescued",
+    run: node::run_rescued,
+};
+
+#[test]
+fn seeds() {
+    NODE.all(amount(0..32, 0..128), 20, &["state restored"]);
+}
+
+#[test]
+fn replay() {
+    NODE.replay();
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_found() {
+    use unibody_dataplane::planted::Bug;
+    NODE.finds(
+        &[(Bug::MismatchIgnored, 300, 58), (Bug::DropUnstamped, 300, 25)],
+        &[Bug::RESTORED],
+    );
+}
