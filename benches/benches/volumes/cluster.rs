@@ -23,55 +23,70 @@ pub(crate) fn start() -> Cluster {
     Plan { disk: "1T", ..plan }.start(3, 3)
 }
 
-/// Kills the leader if `kill_leader` is set, otherwise a follower.
-pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
-    let mut nodes = start();
-    let homes = [1, 2, 3].map(|node| nodes.home(node));
+/// Creates volumes over one connection.
+fn creator(nodes: &Cluster) -> impl Fn(Value) + use<> {
     let (address, token) = (nodes.address(1), nodes.token(&["--api"]));
-    // Each agent keeps its connection open.
-    let connect = || Agent::from(Agent::config_builder().proxy(None).build());
-    let create = |api: &Agent, volume: Value| {
+    let api = Agent::from(Agent::config_builder().proxy(None).build());
+    move |volume| {
         let request = api.post(format!("http://{address}/v1/volumes"));
         let answer = request
             .header("authorization", format!("Bearer {token}"))
             .send_json(volume);
         let text = answer.and_then(|mut answer| answer.body_mut().read_to_string());
         text.expect("the disks should have enough space");
-    };
-    let begun = Instant::now();
-    let next = AtomicUsize::new(0);
+    }
+}
+
+pub(crate) fn create_all(nodes: &Cluster, volumes: usize) {
+    let next = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        for _ in 0..CREATORS {
-            scope.spawn(|| {
-                let api = connect();
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= bench.volumes {
-                        return;
-                    }
-                    let name = format!("v{number}");
+        for create in (0..CREATORS).map(|_| creator(nodes)) {
+            scope.spawn(move || {
+                for number in std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
+                    .take_while(|number| *number < volumes)
+                {
                     create(
-                        &api,
-                        json!({"name": name, "size": SIZE, "mirror": 2, "stripe_width": 1}),
+                        json!({"name": format!("v{number}"), "size": SIZE, "mirror": 2, "stripe_width": 1}),
                     );
                 }
             });
         }
     });
+}
+
+/// The sockets in a node's directory.
+pub(crate) fn served(home: &str) -> BTreeSet<String> {
+    let sockets = fs::read_dir(Path::new(home).join("volumes"))
+        .into_iter()
+        .flatten();
+    let names = sockets.map(|socket| socket.expect("the directory should be readable").file_name());
+    names.map(|name| name.to_string_lossy().into_owned()).collect()
+}
+
+pub(crate) fn wait_served(nodes: &Cluster, which: &[usize], volumes: usize) {
+    let count = || {
+        which
+            .iter()
+            .map(|&node| served(&nodes.home(node)).len())
+            .sum::<usize>()
+    };
+    wait_within(TIMEOUT, "all volumes are served", || {
+        (count() >= volumes).then_some(())
+    });
+}
+
+/// Kills the leader if `kill_leader` is set, otherwise a follower.
+pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
+    let mut nodes = start();
+    let homes = [1, 2, 3].map(|node| nodes.home(node));
+    let begun = Instant::now();
+    create_all(&nodes, bench.volumes);
     row(
         &format!("cluster: all volumes created, {CREATORS} at once"),
         seconds(begun),
     );
-    let served = |home: &String| -> BTreeSet<String> {
-        let sockets = fs::read_dir(Path::new(home).join("volumes"))
-            .expect("the node should have created the directory");
-        let names = sockets.map(|socket| socket.expect("the directory should be readable").file_name());
-        names.map(|name| name.to_string_lossy().into_owned()).collect()
-    };
-    let count = || homes.iter().map(|home| served(home).len()).sum::<usize>();
-    wait_within(TIMEOUT, "all volumes are served", || {
-        (count() >= bench.volumes).then_some(())
-    });
+    wait_served(&nodes, &[1, 2, 3], bench.volumes);
+
     let leader = wait_within(TIMEOUT, "there is a leader", || nodes.leader(1)) - 1;
     let victim = if kill_leader { leader } else { (leader + 1) % 3 };
     let survivors = [(victim + 1) % 3, (victim + 2) % 3];
@@ -83,7 +98,7 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
     // This volume needs nothing from the victim: its only replica is on its owner.
     let owner = format!("n{}", survivors[0] + 1);
     let body = json!({"name": "bystander", "size": SIZE, "mirror": 1, "stripe_width": 1, "near": owner});
-    create(&connect(), body);
+    creator(&nodes)(body);
     nodes.run(1, &["volume", "attach", "bystander", "--on", &owner]);
     let socket = format!("{}/volumes/bystander.sock", homes[survivors[0]]);
     let (running, stop) = mpsc::channel();

@@ -8,6 +8,7 @@
 //! * `--only pause`: how long a snapshot holds the disks of a VM
 //! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
 //! * `--only moves`: a move, beside QEMU's own; `--only upgrade`: the pause of `cluster upgrade`; `--only witness`: its memory
+//! * `--only ledger`: its cost; `--only rescue`: a rescue, beside an ordinary start; `--only standby`: a round and a failover
 //!
 //! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works; so
 //! each part is also a test. The environment variable `UNIBODY` can name another program than the release build.
@@ -15,6 +16,7 @@
 mod alone;
 mod clones;
 mod cluster;
+mod disaster;
 mod guest;
 mod moves;
 mod node;
@@ -57,6 +59,9 @@ fn main() {
         ("moves", moves::measure),
         ("upgrade", upgrade::measure),
         ("witness", witness::measure),
+        ("ledger", disaster::ledger),
+        ("rescue", disaster::rescue),
+        ("standby", disaster::standby),
     ] {
         if has("--list") && !has("--ignored") {
             println!("{name}: test");
