@@ -101,7 +101,7 @@ fn least_role(method: &str, path: &str) -> usize {
         (_, ["session", ..]) => 1,
         (
             _,
-            ["users" | "tokens", ..]
+            ["users" | "tokens" | "standbys", ..]
             | ["backups", "repositories", ..]
             | ["live", _]
             | [.., "attach" | "arrival" | "placement" | "probe"],

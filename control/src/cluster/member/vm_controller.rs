@@ -304,7 +304,7 @@ impl VmController {
             );
             let was_ordered = std::mem::replace(&mut vm.is_shut_down, asked.is_none() && ordered.is_some());
             match (asked.into_iter().chain(ordered).min(), &vm.work) {
-                (Some(kills_at), _) => self.end_vm(context, name, kills_at),
+                (Some(kills_at), _) => self.end_vm(context, name, now, kills_at),
                 // The cluster has resumed, and the guest still runs.
                 (None, Some(work)) if was_ordered => work.cancelled.store(true, Ordering::Relaxed),
                 (None, _) => vm.clear_failures(),
@@ -603,8 +603,7 @@ impl VmController {
 
     /// Ends a VM, and kills it if its guest has not shut down by `kills_at`. Work in progress that waits longer for
     /// the guest is cancelled first.
-    fn end_vm(&mut self, context: &Context, name: &str, kills_at: Instant) {
-        let now = Instant::now();
+    fn end_vm(&mut self, context: &Context, name: &str, now: Instant, kills_at: Instant) {
         let vm = self.vms.entry(name.to_owned()).or_default();
         let kills_at = vm.kills_at.into_iter().fold(kills_at, Instant::min);
         let timeout = kills_at.saturating_duration_since(now);
