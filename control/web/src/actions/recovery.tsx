@@ -18,7 +18,7 @@ export const recoveryActions = () =>
       plan: () => call(['cluster', 'recovery-key'], 'POST', '/v1/recovery-key'),
       result: ({ key }: Api['ExportedKey']) => (
         <>
-          <p>This key replaces any earlier one.</p>
+          <p>Store it in place of any earlier key.</p>
           <Copyable label="Recovery key" text={key} />
           <button type="button" onClick={() => download('unibody-recovery-key.txt', `${key}\n`)}>
             Download

@@ -9,7 +9,7 @@ export async function standby({ admin, cluster }) {
   await admin.sees('As of');
   await admin.choose('the standby copy', 'Set allowed lag', { 'Minutes of lag that raise an alert': '90' });
   assert.equal((await cluster.api('GET', '/v1/standbys/copy')).settings.lag_max, 5400);
-  await admin.choose('the standby copy', 'Fail over', { 'Is lost': true, 'Type “copy” to confirm': 'copy' });
+  await admin.choose('the standby copy', 'Fail over', { 'Make sure': true, 'Type “copy” to confirm': 'copy' });
   await admin.seesState('Running');
   await admin.choose('copy', 'Power off');
   await admin.seesState('Stopped');
@@ -19,7 +19,7 @@ export async function shutdown({ admin, cluster }) {
   await admin.go('settings/cluster');
   await admin.press('Export key');
   await admin.press('Export key', admin.dialog);
-  await admin.sees('unibody-recovery-');
+  await admin.sees('unibody-recovery-', admin.dialog);
   await admin.page.keyboard.press('Escape');
   const running = async () =>
     (await cluster.api('GET', '/v1/status')).vms.filter((vm) => vm.state === 'running').length;

@@ -37,9 +37,9 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
   }[kind];
 }
 
-/** The text about backups begins with a name. */
+/** The text about backups and standbys begins with a name. */
 const sentence = ({ kind, text }: Api['Condition']) =>
-  (kind === 'backup' ? text : capital(readable(text))).replace(/\.?$/, '.');
+  (['backup', 'standby'].includes(kind) ? text : capital(readable(text))).replace(/\.?$/, '.');
 
 function Row({ condition }: { condition: Api['Condition'] }) {
   const [label, href] = remedy(condition) ?? [];
