@@ -289,6 +289,24 @@ fn purge_and_install_again(machine: &mut Machine) {
     machine.wait_for("saves", "verified");
 }
 
+/// A restart of the service is no boot: it neither ends the shutdown nor keeps the machine on.
+fn power_off(mut machine: Machine) {
+    machine.run("unibody cluster recovery-key >key; unibody cluster shutdown; tail -n 1 saves.log | grep stopped; systemctl enable unibody");
+    machine.run("systemctl restart unibody; sleep 10; unibody status | grep 'Power may be cut'");
+    machine
+        .0
+        .end("unibody cluster shutdown --power-off", TIMEOUT)
+        .unwrap();
+}
+
+/// The rescue finds both disks and its address by itself.
+fn rescue(machine: &mut Machine) {
+    machine.run("systemctl stop unibody; pkill -9 qemu-system; rm -r /var/lib/unibody saves.log");
+    machine.run("unibody setup </dev/null 2>&1 | grep 'answer .rescue'");
+    machine.run("unibody cluster rescue --key key --yes; systemctl enable --now unibody");
+    machine.wait_for("saves", "verified");
+}
+
 #[test]
 fn the_package_is_installed_upgraded_rebooted_and_purged() {
     let Some(debian) = debian(Kind::Server) else {
@@ -333,9 +351,13 @@ fn the_package_is_installed_upgraded_rebooted_and_purged() {
     let mut machine = boot();
     check_reboot(&mut machine);
     purge_and_install_again(&mut machine);
+    power_off(machine);
+    let mut machine = boot();
+    machine.wait_for("saves", "verified");
+    rescue(&mut machine);
 
     // With its default answers the wizard finds the address, and enables the service.
-    machine.run("unibody vm kill saves; systemctl stop unibody; rm -r /var/lib/unibody");
+    machine.run("unibody vm kill saves; systemctl disable --now unibody; rm -r /var/lib/unibody");
     machine.run("printf '\\n\\n\\n\\n\\nyes\\n' | unibody setup; systemctl is-enabled unibody");
     machine.run("unibody node list | grep 10.0.0.1:7400");
 }
