@@ -261,6 +261,13 @@ impl Repository {
         Ok(backups)
     }
 
+    /// The backups of one VM, oldest first.
+    pub(super) fn backups_of_vm(&self, name: &str) -> Result<Vec<Backup>> {
+        let mut backups = self.backups()?;
+        backups.retain(|one| one.label.vm && one.label.name == name);
+        Ok(backups)
+    }
+
     /// The files of the backups that [`Repository::backups`] has left out as damaged.
     pub(super) fn damaged_files(&self) -> Vec<String> {
         let damaged = guard(&self.backend.damaged_snapshots);
@@ -437,10 +444,8 @@ impl Repository {
             .for_each(|summary| summary.data_added_packed = 0);
         let sealed = self.cipher.seal_json(&snapshot)?;
         self.backend.write(FileType::Snapshot, &hash(&sealed), &sealed)?;
-        let all = self.backups()?;
-        let later = all.iter().filter(|one| {
-            one.label.vm && one.label.name == handover.label.name && one.order > handover.order
-        });
+        let all = self.backups_of_vm(&handover.label.name)?;
+        let later = all.iter().filter(|one| one.order > handover.order);
         let (own, others): (Vec<_>, Vec<_>) =
             later.partition(|one| one.label.taken_over && one.label.site.as_deref() == Some(site));
         if !others.is_empty() {

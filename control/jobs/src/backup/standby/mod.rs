@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! * A volume is written only while the standby owns it. The snapshots of the recovery point stay until the next one is committed.
-//! * A standby ends only after its volumes were restored to that point.
+//! * A failover starts the VM only after its volumes were restored to that point.
 //! * Without `force`, a VM starts only from the backup by which the other site has handed it over, and only if none is newer.
 //!   The site that starts it first writes a newer one.
 
@@ -244,7 +244,7 @@ impl Job<'_> {
             "VM {name} runs here: stop it first, with `unibody vm stop {name}`"
         );
         let repository = open_known(self.target, &new.settings.repository, self.caller)?;
-        let backups = repository.backups()?;
+        let backups = repository.backups_of_vm(name)?;
         // A repeated `--replace` finds the point of its first attempt, which has no backup.
         if let Some(point) = new
             .point
@@ -252,9 +252,7 @@ impl Job<'_> {
             .filter(|point| self.work.replace && point.backup.is_some())
         {
             let mut labels = backups.iter().map(|one| &one.label);
-            let third = labels.rfind(|one| {
-                one.vm && one.name == name && ![&None, &point.site, &status.site].contains(&&one.site)
-            });
+            let third = labels.rfind(|one| ![&None, &point.site, &status.site].contains(&&one.site));
             let third = third.with_context(|| format!("no third site has backed up {name}: run `unibody backup run {name}` there, or leave out --replace"))?;
             point.site.clone_from(&third.site);
             self.change(StandbyCommand::Advance(point.clone()))?;
@@ -332,16 +330,12 @@ impl Job<'_> {
         self.change(StandbyCommand::Leave(settings))?;
         let (earlier, site) = (old.and_then(|old| old.point), self.client.status()?.site);
         // An earlier attempt may have made the backup, and the other site may run the VM by now. Another would pass for the newest.
-        let backups = repository.backups()?;
+        let backups = repository.backups_of_vm(name)?;
         let is_overtaken = backups.iter().any(|Backup { label, .. }| {
-            label.vm
-                && label.name == name
-                && !label.is_from(&site)
-                && earlier.as_ref().is_some_and(|point| label.time > point.time)
+            !label.is_from(&site) && earlier.as_ref().is_some_and(|point| label.time > point.time)
         });
         let made = backups.into_iter().rfind(|Backup { label, .. }| {
             label.handed_over
-                && label.name == name
                 && label.site == site
                 && earlier.as_ref().is_some_and(|point| label.time >= point.time)
         });
@@ -428,12 +422,12 @@ impl Job<'_> {
     /// Takes back this site's handover. Fails if another site has the VM.
     fn revoke(&self) -> Result<()> {
         let (name, repository, site) = (self.name, self.repository()?, self.site()?);
-        let is_here = |one: &Backup| one.label.site.as_ref().is_none_or(|other| *other == site);
+        let is_here = |one: &Backup| one.label.is_from(&Some(site.clone()));
         // An earlier attempt to take it back may have lost against another site.
         match repository
-            .backups()?
+            .backups_of_vm(name)?
             .iter()
-            .rfind(|one| one.label.vm && one.label.name == name && !(one.label.taken_over && is_here(one)))
+            .rfind(|one| !(one.label.taken_over && is_here(one)))
         {
             Some(last) if !is_here(last) => bail!("another site has taken it over"),
             Some(last) if last.label.handed_over => repository.take_over(last, &site),

@@ -238,8 +238,7 @@ impl Job<'_> {
             self.client.status()?,
             standby.point.as_ref(),
         );
-        let mut backups = repository.backups()?;
-        backups.retain(|one| one.label.vm && one.label.name == self.name);
+        let backups = repository.backups_of_vm(self.name)?;
         let backup = self.wanted(standby, status.site.as_deref(), &backups)?;
         // An earlier attempt at a failover may have taken the VM over.
         let is_newest = backups
