@@ -7,7 +7,9 @@ use axum::Json;
 use axum::extract::State;
 use unibody_client::access::{Rotated, Rotation};
 use unibody_client::api::{ErrorCode, Problem};
-use unibody_state::{Command, FORMAT_WITH_KEYS, KeyCommand, SCHEDULED_BACKUP, State as Control};
+use unibody_state::{
+    Command, FORMAT_WITH_KEYS, KeyCommand, SCHEDULED_BACKUP, STANDBY_ROUND, State as Control,
+};
 
 use super::extract::JsonBody;
 use super::{Api, Reply};
@@ -87,11 +89,10 @@ pub(super) async fn rotate(
             "there is no answer from {away}, which would trust the old secret until it has caught up: start it, remove it"
         )));
     }
-    // A schedule repeats a run that has failed, and may never pause.
-    let open = state
-        .tasks
-        .values()
-        .filter(|task| !task.state.has_ended() && task.order.kind != SCHEDULED_BACKUP);
+    // Schedules and standbys repeat a run that has failed, and may never pause.
+    let open = state.tasks.values().filter(|task| {
+        !task.state.has_ended() && ![SCHEDULED_BACKUP, STANDBY_ROUND].contains(&&*task.order.kind)
+    });
     let open = names(open.map(|task| &task.order.title));
     if !open.is_empty() && !force {
         return refuse(format!("these tasks would fail: {open}. Wait for them").into());
