@@ -69,6 +69,9 @@ pub struct StandbyWork {
     pub repository: Option<String>,
     /// For the same: the lag that raises an alert, seconds.
     pub lag_max: Option<u32>,
+    /// For `hand-over`: the seconds that the guest has to shut down before it is killed. The default is 300.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<u64>,
     /// For `follow`: the number of copies of new volumes.
     pub mirror: Option<u32>,
     /// For `follow`: a stopped VM with this name becomes the standby, or the standby follows a third site.
@@ -88,7 +91,7 @@ pub struct StandbyWork {
 }
 
 /// What a standby needs to know of a backup in a listing.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Listed {
     /// Its identity.
     pub id: String,
@@ -101,8 +104,9 @@ pub struct Listed {
     /// The cluster that has made it, if that is known.
     pub site: Option<String>,
     /// By this backup that cluster has taken the VM over.
-    #[serde(default)]
     pub taken_over: bool,
+    /// A later backup has a larger number.
+    pub order: i64,
 }
 
 /// The position of the backup that a standby of the site `here` should have. `all` is oldest first.
@@ -164,6 +168,7 @@ mod tests {
                 time: at as u64,
                 site: (site != '?').then(|| site.to_lowercase().to_string()),
                 taken_over: site.is_uppercase(),
+                order: at as i64,
             };
             let point = point.map(|(backup, site)| json!({ "backup": backup, "site": site, "time": 2, "definition": "", "snapshots": {} }));
             let standby = json!({ "settings": { "repository": "", "lag_max": 0 }, "point": point, "volumes": [], "is_leaving": false });

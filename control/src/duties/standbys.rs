@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use unibody_client::standby::{Listed, StandbyWork, wanted};
 use unibody_client::tasks::Work;
-use unibody_state::{Role, STANDBY_ROUND, Secret, Standby, State, TaskOrder, TaskState, TaskStep};
+use unibody_state::{STANDBY_ROUND, Standby, State, TaskState, TaskStep};
 
 use super::tasks::{attempt, choose_node, list_backups};
 use crate::clock::now;
@@ -45,11 +45,13 @@ fn is_due(state: &State, name: &str, standby: &Standby, listing: Option<&[Listed
     )
 }
 
-async fn poll(handle: ClusterHandle, repository: String) {
-    let began = Instant::now();
-    let listing = list_backups(&handle, repository.clone()).await.ok();
-    let listing: Option<Vec<Listed>> = listing.and_then(|listing| serde_json::from_value(listing).ok());
-    let (pause, state) = (began.elapsed(), &handle.cluster.view().state);
+/// Submits the rounds that are due. Returns the new listing.
+async fn poll(handle: &ClusterHandle, repository: &str, known: &[Listed]) -> Option<Vec<Listed>> {
+    let listing = list_backups(handle, "poll-backups", (repository, known))
+        .await
+        .ok();
+    let mut listing: Option<Vec<Listed>> = listing.and_then(|listing| serde_json::from_value(listing).ok());
+    let state = &handle.cluster.view().state;
     let open = state
         .tasks
         .values()
@@ -62,46 +64,64 @@ async fn poll(handle: ClusterHandle, repository: String) {
     due.sort_by_key(|(_, standby)| standby.point.as_ref().map(|point| point.time));
     due.truncate(ROUNDS_MAX.saturating_sub(open));
     for (name, standby) in due {
+        // The round leaves out a backup whose file was damaged meanwhile. The next listing must notice that too.
+        if let Some(all) = &mut listing
+            && let Some(at) = wanted(name, standby, state.keys.site().as_deref(), all)
+        {
+            all.remove(at);
+        }
         let work = Work::Standby(StandbyWork {
             name: name.clone(),
             ..StandbyWork::default()
         });
-        let order = TaskOrder {
-            work: Secret(serde_json::json!([work, []]).to_string()),
-            kind: STANDBY_ROUND.into(),
-            subject: name.clone(),
-            title: format!("Update the standby {name}"),
-            user: String::new(),
-            role: Role::Admin,
-            time: now(),
-            upload: 0,
-            repeats: true,
-        };
+        let order = work.automatic(
+            STANDBY_ROUND,
+            name.clone(),
+            format!("Update the standby {name}"),
+            now(),
+        );
         let owner = standby
             .point
             .as_ref()
             .and_then(|point| state.volumes.get(point.snapshots.keys().next()?)?.owner);
-        let submit = TaskStep::Submit(order.into(), owner.unwrap_or_else(|| choose_node(&handle, state)));
+        let submit = TaskStep::Submit(order.into(), owner.unwrap_or_else(|| choose_node(handle, state)));
         let id = format!("standby-{:016x}", crate::random::random() as u64);
         // The next listing tries again.
         handle.propose(attempt(&id, 0).step(now(), submit)).await.ok();
     }
-    tokio::time::sleep(pause).await;
+    listing
+}
+
+/// The repositories that this node is to poll.
+fn repositories(handle: &ClusterHandle) -> BTreeSet<String> {
+    let state = &handle.cluster.view().state;
+    let is_in_charge = handle.cluster.is_leader() && state.shutdown.is_none();
+    state
+        .standbys
+        .values()
+        .filter(|_| is_in_charge)
+        .map(|one| one.settings.repository.clone())
+        .collect()
+}
+
+async fn watch(handle: ClusterHandle, repository: String) {
+    let mut known = Vec::new();
+    while repositories(&handle).contains(&repository) {
+        let began = Instant::now();
+        known = poll(&handle, &repository, &known).await.unwrap_or(known);
+        tokio::time::sleep(INTERVAL.max(began.elapsed())).await;
+    }
 }
 
 pub(super) async fn run(handle: ClusterHandle) {
-    let mut polls = BTreeMap::<String, JoinHandle<()>>::new();
+    let mut watches = BTreeMap::<String, JoinHandle<()>>::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        polls.retain(|_, poll| !poll.is_finished());
-        let state = &handle.cluster.view().state;
-        if handle.cluster.is_leader() && state.shutdown.is_none() {
-            for repository in BTreeSet::from_iter(state.standbys.values().map(|one| &one.settings.repository))
-            {
-                polls
-                    .entry(repository.clone())
-                    .or_insert_with(|| tokio::spawn(poll(handle.clone(), repository.clone())));
-            }
+        watches.retain(|_, watch| !watch.is_finished());
+        for repository in repositories(&handle) {
+            watches
+                .entry(repository.clone())
+                .or_insert_with(|| tokio::spawn(watch(handle.clone(), repository)));
         }
     }
 }

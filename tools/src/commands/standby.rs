@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use unibody_client::standby::{StandbyAction, StandbySummary, StandbyWork};
 use unibody_client::tasks::Work;
 use unibody_client::text::size;
+use unibody_client::vm_host::SECONDS_MAX;
 use unibody_client::{Client, Target};
 use unibody_jobs::backup::Access;
 use unibody_jobs::local_time;
@@ -79,6 +80,9 @@ enum StandbyCommand {
         vm: Subject,
         #[command(flatten)]
         following: Following,
+        /// Seconds that the guest has to shut down before it is killed [default: 300].
+        #[arg(long, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
+        timeout: Option<u64>,
     },
     /// Start the VM at this site, after the other one has handed it over.
     FailOver {
@@ -183,12 +187,12 @@ fn text(StandbyWork { name, action, .. }: &StandbyWork, result: &Value) -> Strin
             )
         }
         StandbyAction::Test => format!(
-            "VM {vm} starts with the data of {time}. To end the test: `unibody vm stop {vm}`, then `unibody vm delete {vm} --volumes`"
+            "VM {vm} runs with the data of {time}. To end the test: `unibody vm stop {vm}`, then `unibody vm delete {vm} --volumes`"
         ),
         StandbyAction::HandOver => format!(
             "VM {name} is stopped and backed up. Now run `unibody standby fail-over {name}` at the other site"
         ),
-        StandbyAction::FailOver => format!("VM {name} starts here with the data of {time}"),
+        StandbyAction::FailOver => format!("VM {name} runs here with the data of {time}"),
         StandbyAction::Remove => String::new(),
     }
 }
@@ -212,7 +216,12 @@ pub(crate) fn run(args: StandbyArgs, out: Out) -> Result<()> {
             (work.clone, work.networks) = (clone, networks.into_iter().collect());
             (StandbyAction::Test, vm)
         }
-        StandbyCommand::HandOver { vm, following } => {
+        StandbyCommand::HandOver {
+            vm,
+            following,
+            timeout,
+        } => {
+            work.timeout = timeout;
             following.apply(&mut work, &client, out)?;
             (StandbyAction::HandOver, vm)
         }
@@ -233,5 +242,10 @@ pub(crate) fn run(args: StandbyArgs, out: Out) -> Result<()> {
         &out.caller(),
         out,
     )?;
-    result.map_or(Ok(()), |result| out.done(&text(&work, &result), &result))
+    let Some(result) = result else { return Ok(()) };
+    if let (StandbyAction::Test | StandbyAction::FailOver, Some(vm)) = (action, result["vm"].as_str()) {
+        super::vm::until_started(&client, vm)
+            .with_context(|| format!("this site has VM {vm} now, but its start is not confirmed"))?;
+    }
+    out.done(&text(&work, &result), &result)
 }

@@ -53,6 +53,9 @@ enum TaskCommand {
     /// Lists a repository for a node.
     #[command(hide = true)]
     ListBackups,
+    /// Looks for new backups of standbys.
+    #[command(hide = true)]
+    PollBackups,
     /// Writes a piece of an upload for a node.
     #[command(hide = true)]
     Write(Piece),
@@ -116,6 +119,7 @@ pub(crate) fn run(TaskArgs { node, command }: TaskArgs, out: Out) -> Result<Exit
         }
         TaskCommand::Run => task::run(disk::format_blank)?,
         TaskCommand::ListBackups => task::list_backups()?,
+        TaskCommand::PollBackups => task::poll_backups()?,
         TaskCommand::Write(piece) => {
             task::write(&piece.socket, piece.offset, piece.length, std::io::stdin())?
         }

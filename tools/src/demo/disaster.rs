@@ -14,7 +14,7 @@ use unibody_vmm_adapter::guest;
 use super::nodes::{Cluster, NODES, disk, home, log, name};
 use super::process::Process;
 use super::sequence::{self, BYTES, Load};
-use super::{all_cores, wait};
+use super::{all_cores, wait, why_no_vms};
 use crate::flags::node::client_of;
 use crate::output::{self, Out};
 
@@ -91,6 +91,18 @@ impl Cluster {
             String::from_utf8_lossy(&output.stderr).trim()
         );
         Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
+    }
+
+    /// Runs a command that starts a VM. Without a VMM, it waits only for the task.
+    fn start(&self, line: &str) -> Result<Value> {
+        if why_no_vms(&self.dir).is_none() {
+            return self.command(line, &[]);
+        }
+        let task = self.command(&format!("{line} --detach"), &[])?;
+        self.command(
+            &format!("task follow {}", task["id"].as_str().unwrap_or_default()),
+            &[],
+        )
     }
 
     fn sockets(&self, prefix: &str) -> Result<Vec<PathBuf>> {
@@ -204,12 +216,12 @@ fn site(dir: &Path, certificate: &mut Certificate) -> Result<()> {
         let before = load.flushed();
         first.command("backup run web", &[])?;
         second.command("standby sync web", &[])?;
-        second.command("standby test web", &[])?;
+        second.start("standby test web")?;
         first.destroy(load).map(|()| before)
     })?;
     certificate.step("the second site has followed two backups, and started a test. Then the first was lost");
     certificate.check("test", &second.take_disks("web-test", "web-test.")?, saved, true)?;
-    second.command("standby fail-over web --force", &[])?;
+    second.start("standby fail-over web --force")?;
     let sockets = second.take_disks("web", "")?;
     let kept = certificate.check("failover", &sockets, saved, true)?;
     certificate.step(&format!(
@@ -223,7 +235,7 @@ fn site(dir: &Path, certificate: &mut Certificate) -> Result<()> {
         first.command("standby follow web --replace", &[])
     })?;
     second.command("standby hand-over web", &[])?;
-    first.command("standby fail-over web", &[])?;
+    first.start("standby fail-over web")?;
     certificate.step("the first site has returned, followed the second, and taken the VM back");
     certificate
         .check("failback", &first.take_disks("web", "")?, flushed, true)

@@ -64,6 +64,7 @@ const FULL_ONLY: &[&str] = &[
     "unibody-tools::program cluster::coded::a_guest_moves",
     "unibody-tools::program cluster::disaster::linux::",
     "unibody-tools::program cluster::disaster::the_site_drill",
+    "unibody-tools::program cluster::disaster::standby::a_planned_failover",
     "unibody-tools::program cluster::guest::a_coded",
     "unibody-tools::program cluster::linux_life::",
     "unibody-tools::program cluster::moves::",

@@ -1,6 +1,6 @@
 //! How a node talks to the processes that work for it. Both sides are the same program, so this is no format.
 //!
-//! * `unibody task run` and `unibody task list-backups` read an [`Assignment`] as one line, and write a [`Report`] a line. They
+//! * `unibody task run`, `list-backups` and `poll-backups` read an [`Assignment`] as one line, and write a [`Report`] a line. They
 //!   clean up and stop when their input ends.
 //! * `unibody task write SOCKET OFFSET LENGTH` writes so many bytes of its input to a volume, and flushes it.
 //!   `unibody task read SOCKET OFFSET LENGTH` writes a part of one to its output.
@@ -10,7 +10,7 @@ use unibody_state::Secret;
 
 use super::Progress;
 
-/// What a runner is to do: a [`Work`](super::Work), or the location of the repository to list.
+/// What a runner is to do: a [`Work`](super::Work), or the location of the repository to list. A poll also gets its last listing.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Assignment<W> {
     /// The id of the task.

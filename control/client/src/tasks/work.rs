@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_state::{Role, Secret};
+use unibody_state::{Role, Secret, TaskOrder};
 use utoipa::ToSchema;
 
 use crate::backups::BackupOrder;
@@ -280,6 +280,22 @@ pub enum Work {
 }
 
 impl Work {
+    /// The order for a task that the cluster submits itself, and repeats if its node is lost.
+    pub fn automatic(&self, kind: &str, subject: String, title: String, time: u64) -> TaskOrder {
+        TaskOrder {
+            // The second part lists the volumes that the task deletes.
+            work: Secret(serde_json::json!([self, []]).to_string()),
+            kind: kind.into(),
+            subject,
+            title,
+            user: String::new(),
+            role: Role::Admin,
+            time,
+            upload: 0,
+            repeats: true,
+        }
+    }
+
     /// The least role that may ask for it.
     pub fn role(&self) -> Role {
         match self {

@@ -12,5 +12,5 @@ mod work;
 pub use files::Files;
 pub use pieces::{read, write};
 pub use remote::Remote;
-pub use runner::{list_backups, run};
+pub use runner::{list_backups, poll_backups, run};
 pub use work::FormatDisk;

@@ -14,7 +14,7 @@ use unibody_client::tasks::runner::{Assignment, Report};
 use unibody_client::{Client, Target};
 
 use super::work::{self, FormatDisk};
-use crate::backup::ListBackups;
+use crate::backup::{ListBackups, standby};
 use crate::caller::{Caller, Event};
 
 /// Guests come first.
@@ -41,6 +41,14 @@ pub fn list_backups() -> Result<()> {
             }
             .run(target, caller)?
         ))
+    })
+}
+
+/// `unibody task poll-backups`.
+pub fn poll_backups() -> Result<()> {
+    serve(|assignment: Assignment<(String, Vec<_>)>, target, caller| {
+        let (location, known) = &assignment.work;
+        Ok(json!(standby::poll(location, known, target, caller)?))
     })
 }
 

@@ -3,5 +3,6 @@
 pub mod create;
 pub mod delete;
 pub mod keys;
+pub mod kills;
 pub mod moves;
 pub mod user_data;

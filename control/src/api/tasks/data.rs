@@ -210,7 +210,7 @@ pub(in crate::api) async fn list_backups(
 ) -> Reply<Value> {
     api.cluster.view().state.backups.repository(&repository)?;
     let _turn = LISTINGS.acquire().await;
-    crate::duties::tasks::list_backups(&api, repository)
+    crate::duties::tasks::list_backups(&api, "list-backups", repository)
         .await
         .map(Json)
         .map_err(unavailable)

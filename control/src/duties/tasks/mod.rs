@@ -75,14 +75,15 @@ pub(crate) fn choose_node(handle: &ClusterHandle, state: &State) -> NodeId {
     best.map_or(handle.me, |(id, _)| *id)
 }
 
-/// Lists the backups in a repository, by a process of its own.
+/// Lists the backups in a repository, by the process `unibody task VERB`.
 pub(crate) async fn list_backups(
     handle: &ClusterHandle,
-    repository: String,
+    verb: &str,
+    work: impl Serialize,
 ) -> Result<serde_json::Value, String> {
     let assignment = Assignment {
         task: String::new(),
-        work: repository,
+        work,
         address: handle.address.clone(),
         token: Secret(
             handle
@@ -92,11 +93,5 @@ pub(crate) async fn list_backups(
         ),
         import_hosts: None,
     };
-    process::run(
-        "list-backups",
-        &assignment,
-        tokio::time::sleep(LIST_TIMEOUT),
-        drop,
-    )
-    .await
+    process::run(verb, &assignment, tokio::time::sleep(LIST_TIMEOUT), drop).await
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use unibody_client::backups::{BackupOrder, UNPRUNED};
 use unibody_client::tasks::Work;
 use unibody_state::{
-    Attempt, Command, NodeId, Role, SCHEDULED_BACKUP, Secret, State, Task, TaskOrder, TaskState, TaskStep,
+    Attempt, Command, NodeId, SCHEDULED_BACKUP, State, Task, TaskOrder, TaskState, TaskStep,
 };
 
 /// The task for an order: its id, and the command that submits it unless it is open already.
@@ -30,16 +30,8 @@ pub(super) fn for_order(state: &State, order: &BackupOrder, node: NodeId) -> (St
         false => (job.name.clone(), format!("Scheduled backup of {}", job.name)),
     };
     let new = TaskOrder {
-        // As `crate::duties::tasks::work` reads it.
-        work: Secret(json!([Work::ScheduledBackup(order.clone()), []]).to_string()),
-        kind: SCHEDULED_BACKUP.into(),
-        subject,
-        title,
-        user: String::new(),
-        role: Role::Admin,
-        time: *time,
-        upload: 0,
         repeats: !prune,
+        ..Work::ScheduledBackup(order.clone()).automatic(SCHEDULED_BACKUP, subject, title, *time)
     };
     let id = format!("{prefix}{time:x}");
     let command = step(&id, TaskStep::Submit(new.into(), node));

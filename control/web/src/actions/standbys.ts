@@ -27,12 +27,14 @@ const following = (action: Api['StandbyAction'], name: string, v: Values) =>
       '--lag-max',
       `${v.lag}m`,
       flag('mirror', v.mirror),
+      flag('timeout', v.timeout),
       !!v.replace && '--replace',
     ],
     {
       repository: v.repository,
       lag_max: Number(v.lag) * 60,
       mirror: numberOf(v.mirror),
+      timeout: numberOf(v.timeout),
       replace: !!v.replace,
     },
   );
@@ -86,7 +88,19 @@ export const handOverAction = (name: string): Action => ({
   applies: repositories.value.length > 0 && !standbys.value.some((one) => one.name === name && one.backup),
   danger: true,
   text: 'It shuts down, is backed up, and becomes a standby. Then fail over at the other site.',
-  fields: [repositoryField(), lagField()],
+  fields: [
+    repositoryField(),
+    lagField(),
+    {
+      key: 'timeout',
+      label: 'Seconds to shut down',
+      type: 'number',
+      min: 1,
+      max: 3600,
+      value: '300',
+      hint: 'After that the guest is powered off.',
+    },
+  ],
   plan: (v) => following('hand-over', name, v),
   next: () => '#/backups',
 });

@@ -15,7 +15,8 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use create::{CreateArgs, create};
 use serde_json::{Value, json};
-use state::{Kills, process_text, until, until_started, until_under};
+pub(super) use state::until_started;
+use state::{process_text, until, until_under};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tasks::VmDeletion;
 use unibody_client::vm_host::VmVolume;
@@ -24,6 +25,7 @@ use unibody_control::Stream;
 use unibody_jobs::clones::Clones;
 use unibody_jobs::host;
 use unibody_jobs::vm::delete::{self, Deleted};
+use unibody_jobs::vm::kills::Kills;
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
     RuntimeRoot, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,

@@ -6,8 +6,6 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use unibody_client::Client;
 use unibody_client::api::{VmDetail, VmSummary};
-use unibody_client::local_request::LocalRequest;
-use unibody_client::vm_host::VmAct;
 use unibody_vmm_adapter::{Phase, VmmKind};
 
 use super::START;
@@ -49,7 +47,7 @@ fn has_started(detail: &VmDetail) -> bool {
 }
 
 /// Waits until a VM has started. Meanwhile it prints each new reason for the wait.
-pub(super) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
+pub(crate) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
     let (end, mut told) = (Instant::now() + START, None);
     loop {
         let detail = client.vm(name)?;
@@ -117,44 +115,6 @@ fn connections(vm: &VmSummary) -> String {
         text += &format!("\npublished on every node: {}", vm.publish.join(", "));
     }
     text
-}
-
-/// Finds out whether a VM was killed during a command. Only its node knows that.
-pub(super) struct Kills<'a> {
-    client: &'a Client,
-    name: &'a str,
-    node: Option<String>,
-    before: Option<Value>,
-}
-
-impl<'a> Kills<'a> {
-    /// To be called before the VM is asked to stop.
-    pub(super) fn watch(client: &'a Client, name: &'a str) -> Result<Self> {
-        let vm = summary(client, name)?.filter(|vm| vm.state != "unknown");
-        let mut kills = Kills {
-            client,
-            name,
-            node: vm.and_then(|vm| vm.node),
-            before: None,
-        };
-        kills.before = kills.last();
-        Ok(kills)
-    }
-
-    /// `None` if the node does not answer, or runs an earlier version.
-    fn last(&self) -> Option<Value> {
-        let request = LocalRequest::Vm {
-            name: self.name.to_owned(),
-            act: VmAct::LastKilled,
-        };
-        self.client.command(Some(self.node.as_ref()?), &request).ok()
-    }
-
-    pub(super) fn was_killed(&self) -> bool {
-        self.before
-            .as_ref()
-            .is_some_and(|before| self.last().is_some_and(|after| after != *before))
-    }
 }
 
 /// The text of `vm status`.

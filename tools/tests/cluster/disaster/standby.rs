@@ -176,3 +176,50 @@ fn a_standby_has_one_instant_although_its_round_is_broken_off() {
     first.run(1, &["volume", "clone", "b", "lost", "--snapshot", kept]);
     verify(&first, "lost", "3");
 }
+
+#[test]
+fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
+    let Some([first, second]) = sites() else { return };
+    second.run(1, &words("volume limit b --bandwidth 1M"));
+    bench(&first.attach(1, "b"), "--fill --bs 64K");
+    let backup = back_up(&first, "2");
+    second.wait(1, "a round is open", |status| {
+        status["standbys"][0]["task"].is_string()
+    });
+    second.run(1, &words("cluster rotate"));
+    wait("the new secret is in use", || {
+        second.try_run(1, &words("volume limit b --bandwidth 0")).ok()
+    });
+    assert_eq!(second.json(1, &words("standby sync web"))["backup"]["id"], backup);
+
+    // This guest ignores the power button, and the second site will lack its kernel.
+    let (file, kernel) = (first.str("web.toml"), first.str("kernel"));
+    fs::create_dir(&kernel).unwrap();
+    unibody_harness::guest::pvh::build(kernel.as_ref()).unwrap();
+    let text = fs::read_to_string(&file).unwrap().replace("live web", "hold web");
+    fs::write(&file, text.replace(guest::BUILT_IN, &format!("{kernel}/pvh"))).unwrap();
+    first.run(1, &["vm", "define", &file, "--force"]);
+    fill(&first, "a", "3");
+    first.start_vm(1, "web").unwrap();
+
+    second.run(1, &words("volume create filler --size 1G --mirror 1"));
+    let filler = second.attach(1, "filler");
+    bench(&filler, "--fill --bs 1M --size 800M");
+    for at in (800..).step_by(4) {
+        let disk = &second.status(1)["disks"][0];
+        if disk["free"].as_u64().unwrap() * 11 < disk["capacity"].as_u64().unwrap() {
+            break;
+        }
+        bench(&filler, &format!("--fill --bs 1M --offset {at}M --size 4M"));
+    }
+    assert_eq!(
+        first.json(1, &words("standby hand-over web --timeout 1"))["killed"],
+        true
+    );
+    second.refuses(1, &words("standby sync web"), "% full");
+    fs::rename(&kernel, first.str("away")).unwrap();
+    second.refuses(1, &words("standby fail-over web"), "The cluster keeps trying");
+    fs::rename(first.str("away"), &kernel).unwrap();
+    stop(&second, "web");
+    verify(&second, "a", "3");
+}

@@ -4,12 +4,13 @@
 //! of its VM or volume. Paths in this module are relative to that directory.
 //!
 //! * `backend`: the files as the library sees them; `index`: what it reads; `patch`: only the parts that a volume lacks
-//! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack
+//! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack; `listing`: what standbys poll
 //! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
 
 mod backend;
 mod cipher;
 mod index;
+mod listing;
 mod lock;
 mod mend;
 mod pack;
@@ -227,6 +228,11 @@ impl Repository {
 
     /// The backups, oldest first. Snapshots that other programs have made are left out.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+        self.backups_where(|_| true)
+    }
+
+    /// The same, but only the files with wanted ids are read.
+    fn backups_where(&self, is_wanted: impl Fn(Id) -> bool + Sync) -> Result<Vec<Backup>> {
         let read = |id: Id| match self.backend.read(FileType::Snapshot, &id) {
             Ok(sealed) => anyhow::Ok(Some((id, sealed))),
             // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
@@ -235,7 +241,9 @@ impl Repository {
                 _ => Ok(None),
             },
         };
-        let files = self.backend.read_all(FileType::Snapshot, read)?;
+        let files = self.backend.read_all(FileType::Snapshot, |id| {
+            if is_wanted(id) { read(id) } else { Ok(None) }
+        })?;
         let mut backups = Vec::new();
         for (id, sealed) in files.into_iter().flatten() {
             let name = id.to_hex();
@@ -257,7 +265,7 @@ impl Repository {
                 )),
             }
         }
-        backups.sort_by_key(|backup| backup.order);
+        backups.sort_by(|a, b| (a.order, &a.id).cmp(&(b.order, &b.id)));
         Ok(backups)
     }
 

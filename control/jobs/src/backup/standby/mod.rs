@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use unibody_client::api::VmDefinition;
 use unibody_client::snapshots::Kind;
-use unibody_client::standby::{StandbyAction, StandbyWork};
+use unibody_client::standby::{Listed, StandbyAction, StandbyWork};
 use unibody_client::{Client, Target};
 use unibody_state::{
     BackupJob, IMAGE_SNAPSHOT, RecoveryPoint, STANDBY_PREFIX, Standby, StandbyCommand, StandbySettings,
@@ -27,10 +27,11 @@ use super::repository::{Backup, Repository};
 use super::store::{Occasion, definition, store};
 use crate::caller::Caller;
 use crate::clones::renamed;
+use crate::vm::kills::Kills;
 
 /// The default for [`StandbySettings::lag_max`].
 const LAG_MAX: u32 = 3600;
-/// How long a guest may take to shut down for a handover, seconds.
+/// The default for [`StandbyWork::timeout`].
 const STOP_SECONDS: u64 = 300;
 /// How long a node may take to notice that a round has disconnected.
 const NOTICED: Duration = Duration::from_secs(10);
@@ -62,6 +63,16 @@ pub(crate) fn run(work: &StandbyWork, target: &Target, caller: &Caller) -> Resul
         StandbyAction::FailOver => job.fail_over(),
         StandbyAction::Remove => job.remove(),
     }
+}
+
+/// Brings the listing of a repository up to date.
+pub(crate) fn poll(
+    location: &str,
+    known: &[Listed],
+    target: &Target,
+    caller: &Caller,
+) -> Result<Vec<Listed>> {
+    open_known(target, location, caller)?.update_listing(known)
 }
 
 impl Job<'_> {
@@ -322,11 +333,17 @@ impl Job<'_> {
             vm: true,
             location: settings.repository.clone(),
         };
-        self.client.stop_vm(name, STOP_SECONDS)?;
+        let (seconds, kills) = (
+            self.work.timeout.unwrap_or(STOP_SECONDS),
+            Kills::watch(self.client, name)?,
+        );
+        self.client.stop_vm(name, seconds)?;
         while self.client.vm(name)?.summary.node.is_some() {
             self.caller.check()?;
             std::thread::sleep(PAUSE);
         }
+        let killed = kills.was_killed();
+        self.caller.warn_if(killed.then(|| format!("VM {name} was killed, because its guest did not shut down within {seconds} s. Its disks are as after a power cut")));
         self.change(StandbyCommand::Leave(settings))?;
         let (earlier, site) = (old.and_then(|old| old.point), self.client.status()?.site);
         // An earlier attempt may have made the backup, and the other site may run the VM by now. Another would pass for the newest.
@@ -362,7 +379,8 @@ impl Job<'_> {
             backup: Some(backup.id.clone()),
             ..point
         }))?;
-        Ok(json!({ "vm": name, "backup": backup }))
+        // Never false: an earlier attempt may have killed it.
+        Ok(json!({ "vm": name, "backup": backup, "killed": killed.then_some(true) }))
     }
 
     fn fail_over(&self) -> Result<Value> {

@@ -9,13 +9,13 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use unibody_client::Serving;
 use unibody_client::api::NewVolume;
-use unibody_client::standby::{Listed, wanted};
+use unibody_client::standby::{StandbyAction, wanted};
 use unibody_client::status::VolumeStatus;
 use unibody_state::{RecoveryPoint, Standby, StandbyCommand};
 
 use super::Job;
 use crate::backup::manifest::{DEFINITION, Disk, Manifest, PIECE};
-use crate::backup::repository::{Backup, Files, Index, Label, Repository};
+use crate::backup::repository::{Backup, Files, Index, Repository};
 use crate::image;
 use crate::space::{self, Space};
 use crate::volumes::default_code;
@@ -81,25 +81,12 @@ impl Job<'_> {
         site: Option<&str>,
         all: &'a [Backup],
     ) -> Result<&'a Backup> {
-        let listed = |one: &Backup| {
-            let Label {
-                name,
-                vm,
-                time,
-                site,
-                taken_over,
-                ..
-            } = one.label.clone();
-            Listed {
-                id: one.id.clone(),
-                name,
-                vm,
-                time,
-                site,
-                taken_over,
-            }
-        };
-        let found = wanted(self.name, standby, site, &Vec::from_iter(all.iter().map(listed)));
+        let found = wanted(
+            self.name,
+            standby,
+            site,
+            &Vec::from_iter(all.iter().map(Backup::listed)),
+        );
         found.map(|at| &all[at]).with_context(|| {
             format!(
                 "{0} has no current backup of VM {1} from another site: run `unibody backup run {1}` there",
@@ -114,14 +101,15 @@ impl Job<'_> {
         volume: &VolumeStatus,
         point: Option<&RecoveryPoint>,
         base: Option<&'a Contents>,
+        is_urgent: bool,
     ) -> Result<Local<'a>> {
         let (name, applied) = (
             &volume.name,
             point.and_then(|point| point.snapshots.get(&volume.name)),
         );
         self.tidy(name, applied)?;
-        // Unlike a recovery point, this one is refused on nearly full disks.
-        let now = self.snapshot(name, volume.is_image(), Some(SURVEY_SECONDS))?;
+        // Only a snapshot that expires is refused on nearly full disks.
+        let now = self.snapshot(name, volume.is_image(), (!is_urgent).then_some(SURVEY_SECONDS))?;
         let since_base = base.and_then(|base| {
             let old = base.disk(name)?;
             let snapshot = match point?.backup {
@@ -271,6 +259,8 @@ impl Job<'_> {
             .iter()
             .rfind(|one| last.map_or(one.label.site == status.site, |id| one.id == *id));
         let base = base.and_then(|base| Contents::read(&index, base).ok());
+        // The VM runs at neither site, so this round may use the last space.
+        let is_urgent = self.work.action == StandbyAction::FailOver && applied.is_handed_over;
         let (mut space, mut planned) = (Space::default(), Vec::new());
         for disk in &new.manifest.disks {
             let (name, mut volumes) = (&disk.name, status.volumes.iter().map(|one| &one.volume));
@@ -295,14 +285,16 @@ impl Job<'_> {
                 disk,
                 volume.is_image(),
                 // If an interrupted round has filled the disks, only a restore makes room for the next.
-                self.survey(volume, point, base.as_ref())
+                self.survey(volume, point, base.as_ref(), is_urgent)
                     .inspect_err(|_| _ = point.map(|point| self.restore(point)))?,
             ));
         }
         let mut snapshots = BTreeMap::new();
         for (disk, is_image, local) in planned {
             let updated = self.update(&index, (disk, &new.files), local, &mut applied.traffic);
-            updated.map_err(|error| space::explain(self.target, &disk.name, error))?;
+            updated
+                .map_err(|error| space::explain(self.target, &disk.name, error))
+                .inspect_err(|_| _ = point.filter(|_| is_urgent).map(|point| self.restore(point)))?;
             snapshots.insert(disk.name.clone(), self.snapshot(&disk.name, is_image, None)?);
         }
         self.change(StandbyCommand::Advance(RecoveryPoint {
