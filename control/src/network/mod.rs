@@ -40,12 +40,12 @@ pub(crate) use fence::{Uptime, raise_priority};
 use lacks::Survey;
 use machine::Links;
 pub(crate) use plan::DNS_PORT;
-use plan::Owner;
+use plan::{Key, Owner};
 pub(crate) use records::{Binding, bindings, macs};
 use records::{Record, RecordDir};
 use report::SharedReport;
 use unibody_client::status::NodeStatus;
-use unibody_state::{Command, NAT_MTU, State, Vm};
+use unibody_state::{Command, NAT_MTU, NodeId, State, Vm};
 
 use crate::raft::Cluster;
 use crate::spawn::spawn;
@@ -60,6 +60,22 @@ pub fn interface_of(address: std::net::IpAddr) -> Option<(String, u32, Option<u6
         link.mtu,
         speed::of_connection(&Path::new("/sys/class/net").join(&link.name)),
     ))
+}
+
+/// Removes the networks that a node made before it lost its directory. With its new one, it would take their devices for the
+/// operator's, and refuse their subnets and VLANs. Blocks.
+pub(crate) fn remove_orphans(state: &State, node: NodeId) -> Result<(), String> {
+    // A machine without `ip` has none.
+    let Ok(links) = Links::read() else { return Ok(()) };
+    for key in state.networks.values().map(|network| Key(network.id)) {
+        if let Some(owner) = links
+            .get(&key.bridge())
+            .and_then(|bridge| Owner::of_bridge(bridge, node))
+        {
+            provider::remove(&owner, key, &links, &firewall::Firewalls::read())?;
+        }
+    }
+    Ok(())
 }
 
 /// The handle of a node's networks. When the last one is dropped, the threads end and leave the kernel as it is.

@@ -127,6 +127,12 @@ impl Owner {
         Owner { alias, node }
     }
 
+    /// The owner of a bridge, if a node has made it.
+    pub(super) fn of_bridge(bridge: &Link, node: NodeId) -> Option<Self> {
+        let alias = bridge.alias.clone();
+        alias.starts_with("unibody:").then_some(Owner { alias, node })
+    }
+
     /// The alias of devices that the nodes in a network namespace share.
     pub(super) fn alias(&self) -> &str {
         &self.alias

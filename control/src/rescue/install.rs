@@ -13,7 +13,7 @@ use super::{Options, Rescued};
 use crate::cluster::{CONFIG_FILE, NodeConfig, NodeSetup};
 use crate::state_store::file::{self, FileStore, OpenError};
 use crate::trust::Keyring;
-use crate::{durable, raft, trust};
+use crate::{durable, network, raft, trust};
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -75,16 +75,17 @@ pub(super) fn member(
 ) -> Result<Rescued, String> {
     let (dir, state, record) = (&options.dir, &plan.state, &plan.state.nodes[&node]);
     // The first secret names the network devices that a survivor still has, and admits nobody any more.
-    let mut config = NodeConfig::load(dir)
-        .ok()
-        .filter(|config| !config.witness)
-        .unwrap_or_else(|| {
-            let setup = NodeSetup {
-                memory: record.memory.min(options.defaults.memory),
-                ..options.defaults.clone()
-            };
-            NodeConfig::new(setup, crate::random::draw(), Vec::new())
-        });
+    let old = NodeConfig::load(dir).ok().filter(|config| !config.witness);
+    if old.is_none() {
+        network::remove_orphans(state, node).map_err(|why| format!("old network devices can not be removed: {why}. Reboot this machine, and repeat the rescue on all"))?;
+    }
+    let mut config = old.unwrap_or_else(|| {
+        let setup = NodeSetup {
+            memory: record.memory.min(options.defaults.memory),
+            ..options.defaults.clone()
+        };
+        NodeConfig::new(setup, crate::random::draw(), Vec::new())
+    });
     (config.name, config.domain) = (record.name.clone(), record.domain.clone());
     (config.listen, config.address) = (listen.into(), record.addresses[0].clone());
     config.disks = disks(survey, state, node);

@@ -326,3 +326,20 @@ fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
     assert!(!must(&host, "ip link show dev spare0").contains("master"));
     assert!(must(&host, "ip link show dev spare1").contains("master br0"));
 }
+
+#[test]
+fn a_rescue_without_a_reboot_brings_the_networks_back() {
+    let Some(net) = machines(1) else { return };
+    let mut cluster = Plan::on(net).start(1, 1);
+    let key = cluster.export_key();
+    create(&cluster, "lab --subnet 192.168.77.0/24");
+    define(&cluster, "web", IN_LAB);
+    cluster.start_vm(1, "web").unwrap();
+    cluster.run(1, &["vm", "kill", "web"]);
+    cluster.lose(&[1]);
+    assert!(!is_clean(&cluster.space(1)));
+    cluster.rescue(&[(1, &["--key", &key, "--yes"])]);
+    assert!(!must(&cluster.space(1), "ip link").contains("ubr"));
+    cluster.come_back(&[1]);
+    cluster.start_vm(1, "web").unwrap();
+}
