@@ -21,8 +21,9 @@ const WINDOW: usize = 20;
 const OUTAGE: (usize, Duration) = (3, Duration::from_secs(3));
 /// A link loses large packets if that happens to so many probes in a row.
 const LARGE_LOST: usize = 2;
-/// A link is unsteady if it has begun to fail so often within the window.
-const BURSTS: usize = 4;
+/// A link is unsteady if it has begun to fail or lost a SYN so often within the window. The second number keeps it so: random loss
+/// must not make the verdict come and go.
+const BURSTS: (usize, usize) = (4, 2);
 /// A link is slow if so many probes in a row take longer than this, and [`SLOW_FACTOR`] times as long as to another node.
 const SLOW: (usize, Duration) = (10, Duration::from_millis(200));
 const SLOW_FACTOR: u32 = 8;
@@ -36,6 +37,13 @@ const FRESH: Duration = Duration::from_secs(4);
 
 /// How long starvation explains that no probe of a link is answered, and how long the operator is told of a probe that was excused so.
 const STARVED_FOR: Duration = Duration::from_secs(30);
+/// How long a lost SYN is remembered.
+const LOSSY_FOR: Duration = Duration::from_secs(15);
+/// So many probes in a row confirm that a link works now, or a whole [`WINDOW`] if it has lately lost a packet. The caller asks until
+/// it succeeds, so success by chance must be rare.
+const CONFIRMING: usize = 8;
+/// A node that is unheard for less than this time may be well: a lossy link drops several reports in a row.
+const UNHEARD_MAX: Duration = Duration::from_secs(30);
 
 /// A node leaves the lead to a better connected voter after this time: until then that voter may not have noticed a node
 /// that has died.
@@ -48,6 +56,8 @@ const YIELD_SECONDS: (u64, u64) = (10, 30);
 pub(super) enum Outcome {
     /// The large message and its reply took this time.
     Answered(Duration),
+    /// The same, after a SYN was lost and sent again.
+    Resent(Duration),
     /// The connection was refused or reset.
     Refused,
     /// Not even the small message was answered.
@@ -57,9 +67,13 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
+    fn is_clean(self) -> bool {
+        matches!(self, Outcome::Answered(_))
+    }
+
     fn time(self) -> Option<Duration> {
         match self {
-            Outcome::Answered(time) => Some(time),
+            Outcome::Answered(time) | Outcome::Resent(time) => Some(time),
             _ => None,
         }
     }
@@ -123,15 +137,25 @@ struct Link {
     report: Option<(Report, Instant)>,
     /// Since when no probe has been answered.
     unanswered: Option<Instant>,
+    /// The address at which the node last answered.
+    address: String,
+    /// The first and the last of the latest series of lost SYNs to that address.
+    losses: Option<(Instant, Instant)>,
 }
 
 impl Link {
+    fn recent_losses(&self, now: Instant) -> Option<(Instant, Instant)> {
+        self.losses
+            .filter(|(_, last)| now.duration_since(*last) < LOSSY_FOR)
+    }
+
     /// What the latest outcomes show. `quickest`: the shortest time of the last probes of all links.
     fn diagnose(&self, quickest: Option<Duration>, now: Instant) -> Option<Trouble> {
         let newest = || self.outcomes.iter().rev().map(|(_, outcome)| *outcome);
         let pairs = newest().zip(newest().skip(1));
-        let bursts = pairs.filter(|(later, earlier)| later.time().is_none() && earlier.time().is_some());
-        if bursts.count() >= BURSTS {
+        let bursts = pairs.filter(|(later, earlier)| !later.is_clean() && earlier.time().is_some());
+        let was_unsteady = (self.verdict).is_some_and(|(verdict, _)| verdict.trouble == Trouble::Unsteady);
+        if bursts.count() >= if was_unsteady { BURSTS.1 } else { BURSTS.0 } {
             return Some(Trouble::Unsteady);
         }
         if newest()
@@ -161,7 +185,9 @@ impl Link {
         let earlier = earlier.map_or(0, |(count, _)| count);
         let (count, since) = match self.verdict {
             Some((verdict, since)) if !verdict.is_proving => (earlier.max(1), since),
-            _ => (earlier + 1, now),
+            // The link has not completed its pause, so this is the same fault.
+            Some(_) => (earlier.max(1), now),
+            None => (earlier + 1, now),
         };
         self.failures = Some((count, now));
         let has_pause = self.verdict.is_some_and(|(verdict, _)| verdict.pause_s > 0);
@@ -254,20 +280,61 @@ impl Links {
         link.report = Some((report, now));
     }
 
-    /// Takes the outcome of a probe. One that is late or missing says nothing about the link while either node is starved, as long as
-    /// some are answered.
+    /// Records the address at which a node has answered.
+    pub(super) fn reached_at(&mut self, to: NodeId, address: String) {
+        if let Some(link) = self.links.get_mut(&to) {
+            link.address = address;
+        }
+    }
+
+    /// Records a lost SYN. It counts only at the address that answered last: the node's others may never have worked.
+    pub(super) fn lost_packet(&mut self, to: NodeId, address: &str, now: Instant) {
+        if let Some(link) = self.links.get_mut(&to).filter(|link| link.address == address) {
+            link.losses = Some((link.recent_losses(now).map_or(now, |(first, _)| first), now));
+        }
+    }
+
+    /// Whether a probe was late or missing, and that says nothing about the link: either node is starved, some probes are answered,
+    /// and the link has not lost packets for longer than a short interruption.
+    fn excuses(&self, to: NodeId, outcome: Outcome, now: Instant) -> bool {
+        let Some(link) = self.links.get(&to) else {
+            return false;
+        };
+        let is_other_starved = (link.report.as_ref())
+            .is_some_and(|(report, at)| report.is_starved && now.duration_since(*at) < STARVED_FOR);
+        let is_late = outcome != Outcome::Refused && outcome.time().is_none_or(|time| time > SLOW.1);
+        let is_lossy = (link.recent_losses(now)).is_some_and(|(first, last)| last - first >= OUTAGE.1);
+        let is_dead = (link.unanswered).is_some_and(|since| now.duration_since(since) >= STARVED_FOR);
+        is_late
+            && (outcome.time().is_some() || !is_dead)
+            && !is_lossy
+            && (self.is_starved || is_other_starved)
+    }
+
+    /// Whether a series of probes shows that a link works now. `None` if that takes more probes.
+    pub(super) fn is_confirmed(&self, to: NodeId, outcomes: &[Outcome], now: Instant) -> Option<bool> {
+        let has_lost = self
+            .links
+            .get(&to)
+            .is_some_and(|link| link.recent_losses(now).is_some());
+        let passes = |outcome: &Outcome| outcome.is_clean() || !has_lost && self.excuses(to, *outcome, now);
+        if !outcomes.iter().all(passes) {
+            return Some(false);
+        }
+        let needed = if has_lost { WINDOW } else { CONFIRMING };
+        (outcomes.len() >= needed).then(|| outcomes.iter().any(|outcome| outcome.is_clean()))
+    }
+
+    /// Takes the outcome of a probe.
     pub(super) fn probed(&mut self, to: NodeId, mut outcome: Outcome, now: Instant) {
+        let is_excused = self.excuses(to, outcome, now);
         let last_times = (self.links.values()).filter_map(|link| link.outcomes.back()?.1.time());
         let quickest = last_times.min();
         let Some(link) = self.links.get_mut(&to) else {
             return;
         };
-        let is_other_starved = (link.report.as_ref())
-            .is_some_and(|(report, at)| report.is_starved && now.duration_since(*at) < STARVED_FOR);
-        let is_late = outcome != Outcome::Refused && outcome.time().is_none_or(|time| time > SLOW.1);
         link.unanswered = outcome.time().is_none().then(|| link.unanswered.unwrap_or(now));
-        let is_dead = (link.unanswered).is_some_and(|since| now.duration_since(since) >= STARVED_FOR);
-        if is_late && !is_dead && (self.is_starved || is_other_starved) {
+        if is_excused {
             self.excused = self.is_starved.then_some(now).or(self.excused);
             if link.unanswered.is_some() {
                 return;
@@ -379,6 +446,24 @@ impl Links {
 
     /// The links between all nodes, as far as this node knows them.
     pub(super) fn map<'a>(&self, voters: &'a BTreeSet<NodeId>, proving: Proving, now: Instant) -> Map<'a> {
+        self.map_of(self.reports(now), voters, proving)
+    }
+
+    /// The map for a node that must reckon with a fault of its own. It keeps older reports, and lends its verdicts to no other node.
+    pub(super) fn map_if_at_fault<'a>(&self, voters: &'a BTreeSet<NodeId>, now: Instant) -> Map<'a> {
+        let reports = self.links.iter().filter_map(|(node, link)| {
+            let (report, at) = link.report.as_ref()?;
+            (now.duration_since(*at) < UNHEARD_MAX).then_some((*node, Cow::Borrowed(&report.verdicts)))
+        });
+        self.map_of(reports, voters, Proving::Good)
+    }
+
+    fn map_of<'a, 'r>(
+        &self,
+        reports: impl Iterator<Item = (NodeId, Cow<'r, BTreeMap<NodeId, Verdict>>)>,
+        voters: &'a BTreeSet<NodeId>,
+        proving: Proving,
+    ) -> Map<'a> {
         let own = self.verdicts();
         let mut map = Map {
             me: self.me,
@@ -386,7 +471,7 @@ impl Links {
             able: BTreeSet::new(),
             bad: BTreeSet::new(),
         };
-        for (node, verdicts) in self.reports(now).chain([(self.me, Cow::Owned(own))]) {
+        for (node, verdicts) in reports.chain([(self.me, Cow::Owned(own))]) {
             let report = self.links.get(&node).and_then(|link| link.report.as_ref());
             if report.is_none_or(|(report, _)| report.is_able) {
                 map.able.insert(node);

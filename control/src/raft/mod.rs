@@ -9,8 +9,8 @@
 //!   copy, by its `processes`
 //! * `net`, `frame`: messages between nodes, over connections that `crate::trust` has
 //!   authenticated; `client`: Raft's use of them; `names`: addresses
-//! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that; `overload`: tells a
-//!   lack of processor time from a bad link
+//! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that; `overload` and `connect`
+//!   tell a lack of processor time from a bad link
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
 //! * `recorder`: proposes this node's events in batches, from `event_queue`
 //!
@@ -29,6 +29,7 @@ mod answers;
 mod candidacy;
 mod client;
 mod cluster;
+mod connect;
 mod core;
 mod elections;
 mod error;

@@ -18,10 +18,10 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use openraft::{SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 
-use tokio::net::TcpStream;
 use unibody_dataplane::wire::handshake::{HandshakeError, PARAMS, Purpose, Refusal};
 use unibody_state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
 
+use super::connect::connect;
 use super::frame::{End, Link};
 use super::links::Report;
 use super::machine::{Receipt, Request};
@@ -346,15 +346,14 @@ impl Peers {
         self.gate.as_ref().is_none_or(|gate| gate(from, to))
     }
 
+    /// `on_loss`: see [`connect`].
     pub(super) async fn dial(
         &self,
         address: &str,
         expect: Option<NodeId>,
+        on_loss: impl Fn() + Sync,
     ) -> Result<(Proof, Link<Stream>), DialError> {
-        let connect = async {
-            let found = self.names.find(address).await?;
-            TcpStream::connect(&found[..]).await
-        };
+        let connect = async { connect(&self.names.find(address).await?, on_loss).await };
         let connected = tokio::time::timeout(HANDSHAKE_MAX, connect).await;
         let stream = connected.map_err(|_| DialError::TimedOut)??;
         let dialed = self.me.dial(stream, Purpose::Control, [0; PARAMS], expect).await;
@@ -456,7 +455,7 @@ impl Peers {
             let Some(address) = all_addresses.get(index) else {
                 continue;
             };
-            match self.dial(address, Some(to)).await {
+            match self.dial(address, Some(to), || ()).await {
                 Ok(dialed) => {
                     self.with(to, |entry| entry.next = index);
                     return Ok(dialed);
@@ -470,7 +469,8 @@ impl Peers {
     /// Tells the node at an address where this node is, and learns from it where the others are. The handshake
     /// identifies the other node even if it does not support the call. Returns false if no node answers there.
     pub(super) async fn introduce(&self, address: &str, me: &[String], limit: Duration) -> bool {
-        let Ok(Ok((peer, mut link))) = tokio::time::timeout(limit, self.dial(address, None)).await else {
+        let Ok(Ok((peer, mut link))) = tokio::time::timeout(limit, self.dial(address, None, || ())).await
+        else {
             return false;
         };
         let peer = peer.node;
@@ -499,12 +499,15 @@ impl Peers {
         limit: Duration,
     ) -> Result<Reply, CallError> {
         let talk = async {
-            let (_, mut link) = self.dial(address, None).await.map_err(|error| match error {
-                DialError::Handshake(
-                    HandshakeError::WrongToken | HandshakeError::Refused(Refusal::Token),
-                ) => CallError::WrongCluster(address.to_owned()),
-                other => CallError::Unreached(address.to_owned(), other.to_string()),
-            })?;
+            let (_, mut link) = self
+                .dial(address, None, || ())
+                .await
+                .map_err(|error| match error {
+                    DialError::Handshake(
+                        HandshakeError::WrongToken | HandshakeError::Refused(Refusal::Token),
+                    ) => CallError::WrongCluster(address.to_owned()),
+                    other => CallError::Unreached(address.to_owned(), other.to_string()),
+                })?;
             exchange(&mut link, call, &[])
                 .await
                 .map_err(|error| CallError::Lost(address.to_owned(), error.to_string()))

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -73,27 +74,34 @@ impl Core {
 
     /// See [`super::Cluster::is_in_touch`].
     pub(super) async fn is_in_touch(self: Arc<Self>) -> bool {
-        let (me, voters) = (self.identity.node, self.voters());
-        match self.ask(Proving::Good, |map| (map.can_do_without(me), map.is_sick())) {
-            (false, _) => return true,
-            (_, true) => return false,
-            _ => {}
+        let by_verdicts = async {
+            loop {
+                let voters = self.voters();
+                let map = self.links().map_if_at_fault(&voters, Instant::now());
+                match (map.can_do_without(self.identity.node), map.is_sick()) {
+                    (false, _) => return true,
+                    (_, true) => return false,
+                    _ => sleep(TICK).await,
+                }
+            }
+        };
+        // The verdicts lag behind a fault by some seconds. Probes are quicker, unless a node is starved or far away.
+        tokio::select! {
+            biased;
+            answer = by_verdicts => answer,
+            answer = self.reaches_leader_and_majority() => answer,
         }
+    }
+
+    async fn reaches_leader_and_majority(self: &Arc<Self>) -> bool {
+        let (me, voters) = (self.identity.node, self.voters());
         let Some(leader) = self.leader() else {
             return false;
         };
-        // The verdicts lag behind a fault by some seconds, so this needs probes of its own.
         let mut probes = JoinSet::new();
         for &voter in &voters {
-            let core = Arc::clone(&self);
-            probes.spawn(async move {
-                let is_reached = voter == me
-                    || matches!(
-                        core.probe(voter, &mut None).await,
-                        None | Some(Outcome::Answered(_))
-                    );
-                is_reached.then_some(voter)
-            });
+            let core = Arc::clone(self);
+            probes.spawn(async move { (voter == me || core.reaches(voter).await).then_some(voter) });
         }
         let reaches_enough = async {
             let mut reached = BTreeSet::new();
@@ -107,6 +115,18 @@ impl Core {
             .await
             .flatten()
             .is_some()
+    }
+
+    /// Whether the link to a node works now. A name that is not resolved does not count against it.
+    async fn reaches(&self, node: NodeId) -> bool {
+        let mut outcomes = Vec::new();
+        while let Some(outcome) = self.probe(node, &mut None).await {
+            outcomes.push(outcome);
+            if let Some(is_confirmed) = self.links().is_confirmed(node, &outcomes, Instant::now()) {
+                return is_confirmed;
+            }
+        }
+        true
     }
 
     /// Keeps a task for each link, and publishes what they find.
@@ -222,8 +242,13 @@ impl Core {
             }
         }
         let address = peers.resolved_address(node, TIMEOUT).await?;
+        let is_resent = AtomicBool::new(false);
+        let on_loss = || {
+            is_resent.store(true, Ordering::Relaxed);
+            self.links().lost_packet(node, &address, Instant::now());
+        };
         let small = async {
-            let (proof, mut link) = peers.dial(&address, Some(node)).await?;
+            let (proof, mut link) = peers.dial(&address, Some(node), on_loss).await?;
             self.exchange_reports(node, &mut link, 0).await?;
             Ok((proof, link))
         };
@@ -239,9 +264,13 @@ impl Core {
                 });
             }
         };
+        self.links().reached_at(node, address);
         let outcome = self.send_large(node, &mut link).await;
         *kept = Some((proof, link));
-        Some(outcome)
+        Some(match outcome {
+            Outcome::Answered(time) if is_resent.into_inner() => Outcome::Resent(time),
+            outcome => outcome,
+        })
     }
 
     async fn send_large(&self, node: NodeId, link: &mut Link<Stream>) -> Outcome {

@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use unibody_harness::Cluster;
@@ -58,6 +58,22 @@ pub(crate) struct Done {
 pub(crate) struct Load {
     signals: Arc<Signals>,
     thread: std::thread::JoinHandle<(Checker, Done)>,
+    _logs: LogsOnPanic,
+}
+
+/// A cluster prints its logs when a panic drops it, but the load's thread keeps it alive.
+struct LogsOnPanic(Arc<Mutex<Cluster>>);
+
+impl Drop for LogsOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let cluster = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let logs = (1..).map(|node| (node, cluster.log(node)));
+            for (node, log) in logs.take_while(|(_, log)| !log.is_empty()) {
+                eprintln!("--- n{node} said:\n{log}");
+            }
+        }
+    }
 }
 
 /// Shared between the load's thread and the test.
@@ -105,7 +121,11 @@ impl Load {
         };
         let theirs = Arc::clone(&signals);
         let thread = std::thread::spawn(move || run.run(&theirs));
-        Load { signals, thread }
+        Load {
+            signals,
+            thread,
+            _logs: LogsOnPanic(Arc::clone(cluster)),
+        }
     }
 
     /// From now on, also sends requests to the former owner, even if its process is stopped. When this returns, the first ones

@@ -9,6 +9,7 @@ use crate::raft::links::{Links, Outcome, Proving, Report, Trouble};
 
 const STEP: Duration = Duration::from_millis(100);
 const QUICK: Outcome = Outcome::Answered(Duration::from_millis(1));
+const RESENT: Outcome = Outcome::Resent(Duration::from_millis(1));
 
 struct Net {
     nodes: BTreeMap<NodeId, Links>,
@@ -327,7 +328,14 @@ fn a_starved_node_is_named_and_its_links_are_not_blamed() {
     net.nodes.get_mut(&NodeId(1)).unwrap().is_starved = true;
     net.heal(2);
     assert_eq!(overloaded(&net), [false; 3], "no harm was done yet");
-    net.run(120, &late);
+    for _ in 0..6 {
+        // One lost SYN does not end the excuse.
+        let links = net.nodes.get_mut(&NodeId(1)).unwrap();
+        links.reached_at(NodeId(2), "used".into());
+        links.lost_packet(NodeId(2), "used", net.now);
+        net.run(20, &late);
+        assert_eq!(net.findings(), []);
+    }
     assert_eq!(
         (net.findings(), overloaded(&net)),
         (vec![], vec![true, false, false])
@@ -376,4 +384,94 @@ fn starvation_does_not_hide_a_link_that_loses_all_large_packets() {
     assert!(net.is_sick(3));
     net.run(30, &around(3, Outcome::Answered(Duration::from_secs(1))));
     assert!(!net.is_sick(3) && net.findings().is_empty());
+}
+
+#[test]
+fn starvation_does_not_hide_a_link_that_loses_some_packets() {
+    let lossy = |from, to, random: u64| match random % 3 {
+        0 => QUICK,
+        _ => around(3, Outcome::Silent)(from, to, random),
+    };
+    for seed in 0..50 {
+        let mut net = Net::new(3, seed);
+        net.nodes.values_mut().for_each(|links| links.is_starved = true);
+        for _ in 0..6 {
+            for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+                let links = net.nodes.get_mut(&NodeId(from)).unwrap();
+                links.reached_at(NodeId(to), "used".into());
+                links.lost_packet(NodeId(to), "used", net.now);
+            }
+            net.run(10, &lossy);
+        }
+        assert!(net.shuns(1, 3) && net.shuns(2, 3), "seed {seed}");
+    }
+}
+
+#[test]
+fn answers_by_chance_confirm_no_link() {
+    let mut net = Net::new(3, 1);
+    let (links, to, now) = (net.nodes.get_mut(&NodeId(1)).unwrap(), NodeId(2), net.now);
+    let series = [[QUICK; 2], [QUICK, Outcome::Silent], [Outcome::LargeLost; 2]].map(|pair| pair.repeat(10));
+    // The result of each series, and the probes that it takes.
+    let results = |links: &Links, now| {
+        series.each_ref().map(|all| {
+            (1..)
+                .find_map(|count| Some((links.is_confirmed(to, &all[..count], now)?, count)))
+                .unwrap()
+        })
+    };
+    assert_eq!(results(links, now), [(true, 8), (false, 2), (false, 1)]);
+    assert_eq!(links.is_confirmed(to, &[RESENT], now), Some(false));
+    links.is_starved = true;
+    links.reached_at(to, "used".into());
+    links.lost_packet(to, "other", now);
+    let excused = [(true, 8), (true, 8), (false, 8)];
+    assert_eq!(results(links, now), excused);
+    links.lost_packet(to, "used", now);
+    assert_eq!(results(links, now), [(true, 20), (false, 2), (false, 1)]);
+    assert_eq!(results(links, now + Duration::from_secs(15)), excused);
+}
+
+#[test]
+fn a_node_that_misses_reports_does_not_conclude_that_the_others_need_it() {
+    let is_needed = |net: &Net| {
+        let map = net.nodes[&NodeId(1)].map_if_at_fault(&net.voters, net.now);
+        !map.can_do_without(NodeId(1))
+    };
+    let mut net = Net::new(3, 1);
+    net.run(10, &around(1, Outcome::Silent));
+    assert!(!is_needed(&net));
+    net.nodes.get_mut(&NodeId(2)).unwrap().is_starved = true;
+    net.run(5, &around(3, Outcome::Silent));
+    assert!(!is_needed(&net), "node 2 only has doubts");
+    net.nodes.get_mut(&NodeId(2)).unwrap().is_starved = false;
+    net.run(6, &around(3, Outcome::Silent));
+    assert!(is_needed(&net), "node 2 misses node 3 too");
+}
+
+#[test]
+fn loss_that_retransmission_hides_keeps_a_node_out_without_a_gap() {
+    let lossy = |from, to, random: u64| match random % 100 {
+        ..35 => around(3, RESENT)(from, to, random),
+        _ => QUICK,
+    };
+    for seed in 0..20 {
+        let mut net = Net::new(3, seed);
+        net.run(20, &lossy);
+        for _ in 0..600 {
+            net.step(&lossy);
+            let map = net.nodes[&NodeId(1)].map(&net.voters, Proving::Good, net.now);
+            assert!(map.shuns(NodeId(3)), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn the_pause_does_not_grow_while_a_link_stays_unused() {
+    let mut net = Net::new(3, 1);
+    for _ in 0..8 {
+        net.heal(3);
+        net.run(30, &around(3, Outcome::LargeLost));
+    }
+    assert!((5..8).contains(&net.seconds_until_back(3)));
 }
