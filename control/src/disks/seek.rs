@@ -16,7 +16,7 @@ use unibody_dataplane::disk::glance::Glance;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
 
-use super::{NodeDisk, file_path};
+use super::{NodeDisk, Phase, file_path};
 use crate::spawn::spawn;
 
 /// Pause between two searches.
@@ -67,9 +67,9 @@ impl Reads {
     }
 
     /// Reads the paths in turn. A path that hangs blocks its thread, and another thread continues with the rest.
-    fn each<F>(&self, paths: Vec<PathBuf>, read: F) -> Vec<Sighting>
+    fn each<T: Send + 'static, F>(&self, paths: Vec<PathBuf>, read: F) -> Vec<T>
     where
-        F: Fn(PathBuf) -> Option<Sighting> + Clone + Send + 'static,
+        F: Fn(PathBuf) -> Option<T> + Clone + Send + 'static,
     {
         let (mut found, mut remaining) = (Vec::new(), VecDeque::from(paths));
         while !remaining.is_empty() {
@@ -103,18 +103,43 @@ impl Reads {
     }
 }
 
-/// Returns the disks at these paths, and those of `wanted` that are on any block device of this machine. A disk that is
+/// What to search for.
+#[derive(Default)]
+pub(crate) struct Targets {
+    /// The paths of the absent disks.
+    paths: Vec<PathBuf>,
+    /// The disks of the node that none of its present disks is known to be.
+    wanted: BTreeSet<DiskUuid>,
+    /// The paths of present disks that are not identified yet. What is there must not take the place of an absent disk: that could
+    /// never be opened, and would end the search.
+    taken: Vec<PathBuf>,
+}
+
+/// Returns the disks at the paths, and the wanted ones that are on any block device of this machine. A disk that is
 /// on several devices is not returned, since it is not known which copy is meant. Neither is one on a device that
 /// hangs.
-pub(crate) fn search(reads: &Reads, paths: &[PathBuf], wanted: &BTreeSet<DiskUuid>) -> Vec<Sighting> {
-    let mut found = reads.each(paths.to_vec(), sighting);
+pub(crate) fn search(reads: &Reads, Targets { paths, wanted, taken }: Targets) -> Vec<Sighting> {
+    let read = |paths| {
+        let seen = reads.each(paths, |path| {
+            Some((fs::canonicalize(&path).ok()?, sighting(path)?))
+        });
+        // Afterwards, since a device may appear during the search.
+        let taken = reads.each(taken.clone(), |path| fs::canonicalize(path).ok());
+        let free = seen
+            .into_iter()
+            .filter(move |(device, _)| !taken.contains(device));
+        free.map(|(_, sighting)| sighting)
+    };
+    // Two paths may lead to one disk.
+    let mut once = BTreeSet::new();
+    let mut found = Vec::from_iter(read(paths).filter(|sighting| once.insert(sighting.disk)));
     let missing = |disk: &DiskUuid| found.iter().all(|found_disk| found_disk.disk != *disk);
     let wanted: BTreeSet<_> = wanted.iter().copied().filter(missing).collect();
     if wanted.is_empty() {
         return found;
     }
     let mut devices: BTreeMap<DiskUuid, Vec<PathBuf>> = BTreeMap::new();
-    for found_disk in reads.each(block_devices(), sighting) {
+    for found_disk in read(block_devices()) {
         if wanted.contains(&found_disk.disk) {
             devices.entry(found_disk.disk).or_default().push(found_disk.path);
         }
@@ -128,21 +153,28 @@ pub(crate) fn search(reads: &Reads, paths: &[PathBuf], wanted: &BTreeSet<DiskUui
     found
 }
 
-/// What to search for: the paths of the absent disks, and the disks that are missing, which are those of `known` that
-/// no other disk of the node is. `None` if no disk is absent. `identity` returns the identity of a disk, whether it is
-/// open or not.
+/// `None` if no disk is absent. `identity` returns the identity of a disk, whether it is open or not. `known` are the node's disks.
 pub(crate) fn search_targets<'a>(
     disks: impl Iterator<Item = &'a NodeDisk>,
     identity: impl Fn(&NodeDisk) -> Option<DiskUuid>,
     known: impl Iterator<Item = DiskUuid>,
-) -> Option<(Vec<PathBuf>, BTreeSet<DiskUuid>)> {
+) -> Option<Targets> {
     let (absent, others): (Vec<_>, Vec<_>) = disks.partition(|disk| disk.is_sought());
     let paths: Vec<_> = absent
         .iter()
         .filter_map(|disk| file_path(&disk.spec).cloned())
         .collect();
-    let here: BTreeSet<_> = others.into_iter().filter_map(identity).collect();
-    (!paths.is_empty()).then(|| (paths, known.filter(|disk| !here.contains(disk)).collect()))
+    let here: BTreeSet<_> = others.iter().filter_map(|disk| identity(disk)).collect();
+    let unidentified = others
+        .iter()
+        .filter(|disk| disk.phase == Phase::Opening || disk.uuid.is_none() && !disk.by_hand);
+    (!paths.is_empty()).then(|| Targets {
+        paths,
+        wanted: known.filter(|disk| !here.contains(disk)).collect(),
+        taken: unidentified
+            .filter_map(|disk| file_path(&disk.spec).cloned())
+            .collect(),
+    })
 }
 
 /// The absent disk to which a found one is assigned: the one with the same path, else the one with the same identity,
@@ -223,14 +255,41 @@ mod tests {
         let uuid = crate::disks::format_disk(&disk, Some(64 << 20), None, false).unwrap();
         fs::write(&text, "text").unwrap();
         let before = fs::read(&disk).unwrap();
-        let settings = [text, PathBuf::from("/dev/null"), away, disk.clone()];
-        let found = search(&Reads::default(), &settings, &BTreeSet::new());
+        let paths = vec![text, PathBuf::from("/dev/null"), away, disk.clone(), disk.clone()];
+        let found = search(
+            &Reads::default(),
+            Targets {
+                paths,
+                ..Targets::default()
+            },
+        );
         let found_disk = Sighting {
             path: disk.clone(),
             disk: uuid,
         };
         assert_eq!(found, [found_disk]);
         assert_eq!(fs::read(&disk).unwrap(), before);
+    }
+
+    #[test]
+    fn a_disk_that_is_being_opened_is_not_found_under_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, one, other] = ["file", "one", "other"].map(|name| dir.path().join(name));
+        let uuid = crate::disks::format_disk(&file, Some(64 << 20), None, false).unwrap();
+        let mut disks = [(0, one), (1, other)].map(|(index, path)| {
+            std::os::unix::fs::symlink(&file, &path).unwrap();
+            let mut disk = NodeDisk::new(DiskIndex(index), path.to_str().unwrap().parse().unwrap());
+            disk.absent = index == 0;
+            disk
+        });
+        let found = |disks: &[NodeDisk]| {
+            let targets = search_targets(disks.iter(), |disk| disk.uuid, std::iter::empty()).unwrap();
+            search(&Reads::default(), targets).pop().map(|found| found.disk)
+        };
+        assert_eq!([found(&disks[..1]), found(&disks)], [Some(uuid), None]);
+        // It was another disk before it went missing.
+        (disks[1].uuid, disks[1].phase) = (Some(DiskUuid(7)), Phase::Opening);
+        assert_eq!(found(&disks), None);
     }
 
     #[test]

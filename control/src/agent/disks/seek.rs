@@ -22,9 +22,9 @@ impl Disks {
         let known = state.disks.iter();
         let known = known.filter(|(_, record)| record.node == self.me && !record.out);
         let known = known.map(|(disk, _)| disk.0);
-        let (paths, missing) = seek::search_targets(self.iter(), |disk| self.places.identity(disk), known)?;
+        let targets = seek::search_targets(self.iter(), |disk| self.places.identity(disk), known)?;
         let reads = self.seeker.reads.clone();
-        Some(move || seek::search(&reads, &paths, &missing))
+        Some(move || seek::search(&reads, targets))
     }
 
     /// Starts a search for missing disks if one is due, on a thread of its own.
