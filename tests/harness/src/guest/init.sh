@@ -15,7 +15,8 @@ while read -r module; do
     insmod "/modules/$module" || echo "init: $module did not load"
 done </modules/order
 for button in /dev/input/event*; do
-    (dd if="$button" bs=24 count=1 of=/dev/null 2>/dev/null && sync && poweroff -f) &
+    # The kernel fails disk requests while it powers off, so all other processes are stopped first.
+    (dd if="$button" bs=24 count=1 of=/dev/null 2>/dev/null && kill -STOP -1 && sync && poweroff -f) &
 done
 if [ -n "$script" ]; then
     sh -c "$(echo "$script" | xxd -r -p)"
