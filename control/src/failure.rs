@@ -37,14 +37,19 @@ impl Effects {
 
     pub(crate) fn qualify(&self, problem: Problem) -> Problem {
         match problem.code {
-            Some(_) if self.0.load(Ordering::Relaxed) => ErrorCode::Undecided.because(problem.error),
+            Some(code) if code != ErrorCode::NotFound && self.0.load(Ordering::Relaxed) => {
+                ErrorCode::Undecided.because(problem.error)
+            }
             _ => problem,
         }
     }
 }
 
 impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
+    fn into_response(mut self) -> Response {
+        if self.0 == StatusCode::NOT_FOUND {
+            self.1.code = Some(ErrorCode::NotFound);
+        }
         (self.0, Json(Effects::current().qualify(self.1))).into_response()
     }
 }
@@ -105,7 +110,15 @@ impl From<Refused> for Failure {
             | Refused::Invalid(_) => StatusCode::BAD_REQUEST,
             _ => StatusCode::CONFLICT,
         };
-        Failure(status, refused.to_string().into())
+        // Users, tokens, receivers and standbys that do not exist were released with the status 409.
+        let is_absent = matches!(&refused, Refused::Conflict(why) if why.starts_with("there is no "));
+        Failure(
+            status,
+            Problem {
+                error: refused.to_string(),
+                code: is_absent.then_some(ErrorCode::NotFound),
+            },
+        )
     }
 }
 

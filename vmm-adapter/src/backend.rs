@@ -146,6 +146,7 @@ mod tests {
             name: "v".to_owned(),
             socket: dir.join("s"),
             queues: 1,
+            bus: Default::default(),
             readonly,
         }
     }

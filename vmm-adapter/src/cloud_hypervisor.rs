@@ -103,6 +103,11 @@ impl Vmm for CloudHypervisor {
                 "it has no CD-ROM drive; run this VM under qemu, or remove its `cdroms`",
             ));
         }
+        if let Some(key) = spec.emulated_key() {
+            return Err(unsupported(&format!(
+                "it does not support `{key}`; run this VM under qemu, or remove that key"
+            )));
+        }
         open_kvm().map_err(|error| no_kvm(&error))?;
         uefi::for_cloud_hypervisor(spec)?;
         lifecycle::check_machine(KIND, spec)

@@ -31,6 +31,7 @@ mod runtime;
 pub mod spec;
 mod terminal;
 mod timeout;
+mod tpm;
 mod uefi;
 mod user_data;
 
@@ -43,17 +44,20 @@ pub use accel::{Accel, auto_accelerator};
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use cloud_hypervisor::CloudHypervisor;
 pub use error::VmmError;
+pub use jail::companion::{confine_self, confine_tool};
 pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
 pub use process::{Process, reset_oom_score};
 pub use qemu::Qemu;
+pub use qemu::agent::GuestAgent;
 pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 use serde::{Deserialize, Serialize};
 pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec, fuzz_spec};
 pub use timeout::Timeout;
+pub use uefi::secure_firmware;
 pub use user_data::check_user_data;
 
 /// The supported virtual machine monitors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VmmKind {
     /// Cloud Hypervisor.
@@ -253,8 +257,8 @@ pub fn choose(
     let boot = &spec.boot;
     let leaves_firmware_open = boot.kernel.is_none() && boot.firmware.is_none() && !boot.uefi;
     let mut kinds = VmmKind::ALL;
-    if spec.boot.variables.is_some() {
-        // Only QEMU has UEFI variables.
+    if spec.boot.variables.is_some() || spec.agent || spec.generation_id {
+        // Only QEMU has these.
         kinds.sort_by_key(|kind| *kind != VmmKind::Qemu);
     }
     let adapters = kinds.into_iter().map(|kind| kind.adapter(root.clone()));

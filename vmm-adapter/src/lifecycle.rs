@@ -57,6 +57,13 @@ impl Launch<'_> {
         self.dir.set_log_mark(log_begin);
         let program = Path::new(command.get_program()).to_path_buf();
         let mut jail = Jail::build(self.dir, self.kind, self.spec, self.accel, &program)?;
+        jail.tpm = self
+            .spec
+            .boot
+            .tpm
+            .as_ref()
+            .map(|_| crate::tpm::start(self.dir, &log))
+            .transpose()?;
         command.args(arguments(&jail));
         let entrance = jail.entrance(&mut command, self.dir, self.kind);
         let state = self
@@ -76,6 +83,7 @@ impl Launch<'_> {
             Err(error) => {
                 let died = !process.is_alive();
                 let killed = kill_and_wait(&self.spec.name, &process);
+                crate::tpm::end(self.dir);
                 // Cloud Hypervisor is killed after a failed copy, whose error says more.
                 if died && !(self.kind == VmmKind::CloudHypervisor && matches!(error, VmmError::Move(_))) {
                     return Err(VmmError::StartFailed {
@@ -108,7 +116,7 @@ impl Launch<'_> {
             written.map_err(VmmError::io("writing the disk for cloud-init", seed))?;
         }
         if self.spec.boot.uefi && self.kind == VmmKind::Qemu {
-            let template = uefi::find()?.variables;
+            let template = uefi::find(self.spec.boot.secure)?.variables;
             let copy = || {
                 let new = std::fs::read(template)?;
                 // A firmware of another size does not take those of an earlier one.
@@ -242,6 +250,12 @@ pub(crate) fn with_volume(spec: VmSpec, volume: &VolumeSpec) -> Result<VmSpec, V
 pub(crate) fn without_volume(spec: VmSpec, name: &str, volume: &str) -> Result<VmSpec, VmmError> {
     if !spec.volumes.iter().any(|candidate| candidate.name == volume) {
         return Err(VmmError::volume(volume, format!("VM {name} has no such volume")));
+    }
+    if spec.sata_disks().any(|disk| disk.name == volume) {
+        return Err(VmmError::volume(
+            volume,
+            format!("a SATA disk cannot be unplugged: stop the VM first, with `unibody vm stop {name}`"),
+        ));
     }
     let spec = spec.changed(|spec| spec.volumes.retain(|candidate| candidate.name != volume));
     // Without the volume that it boots there would be no specification that can be read again.

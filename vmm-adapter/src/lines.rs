@@ -3,7 +3,9 @@
 use toml::de::{DeTable, DeValue};
 
 /// The only keys of a specification whose values are lists.
-const LISTS: [&str; 9] = [
+const LISTS: [&str; 11] = [
+    "tags",
+    "boot.order",
     "nodes",
     "volumes",
     "cdroms",

@@ -71,6 +71,7 @@ mod tests {
             name: "v".into(),
             socket: socket.clone(),
             queues: 1,
+            bus: Default::default(),
             readonly: false,
         }];
         let is_lost = || volumes(&dir, &volume, |name| format!("vol-{name}")) == ["v"];

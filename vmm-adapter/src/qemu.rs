@@ -8,6 +8,9 @@
 //! on which events a version of QEMU has. QEMU serves one QMP connection at a time, so no function may keep a connection
 //! while it waits for a guest.
 
+pub(crate) mod agent;
+pub(crate) mod drives;
+
 use std::io::{BufRead, Read};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
@@ -22,7 +25,7 @@ use crate::jail::{self, Jail, sockets};
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
 use crate::qemu_arguments::{
-    Hardware, SPARE_PORTS, arguments, cdrom_id, chardev_id, device_id, last_port, parse_version, reconnect,
+    Hardware, SPARE_PORTS, arguments, chardev_id, device_id, last_port, parse_version, reconnect,
 };
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
@@ -123,7 +126,12 @@ impl Vmm for Qemu {
             let chosen = KvmSigns::read().choose(spec.accelerator);
             chosen.map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
         }
-        spec.boot.uefi.then(uefi::find).transpose()?;
+        uefi::of(spec)?;
+        spec.boot
+            .tpm
+            .as_ref()
+            .map(|_| crate::tpm::program())
+            .transpose()?;
         if spec.networks.iter().any(|nic| nic.vhost) {
             jail::tap::open_vhost()?;
         }
@@ -145,10 +153,12 @@ impl Vmm for Qemu {
             seed: None,
         };
         let process = Program::find()?.run(&launch, None, |process| start_guest(&dir, process))?;
+        let keys =
+            (spec.boot.secure && spec.machine.windows).then(|| uefi::outdated_keys(&dir.uefi_variables()));
         Ok(Started {
             process,
             accel,
-            notices: notice.into_iter().collect(),
+            notices: notice.into_iter().chain(keys.flatten()).collect(),
         })
     }
 
@@ -162,6 +172,16 @@ impl Vmm for Qemu {
                     monitor.execute("system_wakeup", &qmp::system_wakeup {})?;
                     drop(monitor);
                     return press_while_waking(dir, timeout);
+                }
+                // Windows ignores the button while its screen is off, and a desktop asks its user.
+                Phase::Running if monitor.has_agent() => {
+                    drop(monitor);
+                    agent::GuestAgent::open(dir)
+                        .and_then(agent::GuestAgent::shut_down)
+                        .ok();
+                    // The agent may refuse. An error means that the guest has ended.
+                    Monitor::connect(dir).and_then(|mut monitor| monitor.press()).ok();
+                    return Ok(());
                 }
                 _ => {}
             }
@@ -210,8 +230,7 @@ impl Vmm for Qemu {
         if let Some(index) = spec.cdroms.iter().position(|cdrom| cdrom == volume) {
             spec.cdroms.remove(index);
             spec.check()?;
-            let (id, force) = (cdrom_id(volume), true);
-            Monitor::connect(&dir)?.execute("eject", &Eject { id, force })?;
+            drives::eject(&dir, volume)?;
             return dir.write_spec(&spec);
         }
         let spec = lifecycle::without_volume(spec, name, volume)?;
@@ -241,7 +260,7 @@ impl Program {
         running: Option<&Hardware>,
         bring_up: impl FnOnce(&Process) -> Result<(), VmmError>,
     ) -> Result<Process, VmmError> {
-        let firmware = launch.spec.boot.uefi.then(uefi::find).transpose()?;
+        let firmware = uefi::of(launch.spec)?;
         let mut command = Command::new(&self.path);
         // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
         command.args(["-S", "-trace", EXIT_TRACE, "-trace", STATE_TRACE]);
@@ -490,19 +509,6 @@ struct ChardevAdd {
 impl qapi::Command for ChardevAdd {
     type Ok = serde_json::Value;
     const NAME: &'static str = "chardev-add";
-    const ALLOW_OOB: bool = false;
-}
-
-/// `eject` without its deprecated argument. With `force` it also opens a tray that the guest has locked.
-#[derive(Debug, Clone, serde::Serialize)]
-struct Eject {
-    id: String,
-    force: bool,
-}
-
-impl qapi::Command for Eject {
-    type Ok = serde_json::Value;
-    const NAME: &'static str = "eject";
     const ALLOW_OOB: bool = false;
 }
 

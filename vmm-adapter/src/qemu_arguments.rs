@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::jail::Passed;
 use crate::runtime::VmDir;
-use crate::spec::{Layout, Slot, SpecError, VOLUMES_MAX, check_name};
+use crate::spec::{Bus, CDROMS_MAX, Layout, NicModel, Slot, SpecError, VOLUMES_MAX, check_name};
 use crate::uefi::Flash;
 use crate::{Accel, VmSpec};
 
@@ -21,7 +21,17 @@ const HYPER_V: &str =
 /// Seconds between attempts to reconnect to a data plane.
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
-const CDROM_WAIT_SECONDS: u32 = 3600;
+pub(crate) const CDROM_WAIT_SECONDS: u32 = 3600;
+/// The same for a SATA disk. As with virtio, its requests wait for as long as the guest does.
+const SATA_WAIT_SECONDS: u32 = 365 * 24 * 3600;
+/// What every disk above 8 GB reports. Without it QEMU reads the disk at its start, which the target of a move cannot.
+const GEOMETRY: &str = "cyls=16383,heads=16,secs=63,bios-chs-trans=lba";
+/// In the id of the drive that a VM without CD-ROMs starts with, this stands for a volume.
+const NO_MEDIUM: &str = "no.medium";
+/// The id of the character device of the guest agent.
+pub(crate) const AGENT_ID: &str = "agent0";
+/// The boot indices for each entry of `boot.order`.
+const RANK_INDICES: usize = 64;
 
 /// What a running guest has that its specification does not say: devices were added and ejected since its start, and `q35`
 /// has stood for the newest machine of that QEMU.
@@ -46,7 +56,7 @@ impl Hardware {
         names.try_for_each(|name| check_name("device", name))
     }
 
-    /// The CD-ROM drives: the volume that each was started with, and its bus.
+    /// The CD-ROM drives: the volume that each has or had last, and its bus.
     fn drives(&self) -> impl Iterator<Item = (&str, &String)> {
         self.buses
             .iter()
@@ -97,6 +107,14 @@ pub(crate) fn parse_version(line: &str) -> (i64, i64) {
 /// A path inside a QEMU option. A comma would begin the next option, so it is doubled.
 fn escaped(path: &Path) -> String {
     path.to_string_lossy().replace(',', ",,")
+}
+
+/// The options of a drive that is served by NBD.
+fn nbd(socket: &Path, wait_seconds: u32) -> String {
+    format!(
+        "driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={},file.reconnect-delay={wait_seconds}",
+        escaped(socket)
+    )
 }
 
 /// The number of the first disks, and of the empty root ports that follow them.
@@ -181,7 +199,15 @@ pub(crate) fn arguments(
     let machine = running.map_or("q35", |running| &running.machine);
     let bus_of = |id: &str| running.and_then(|running| running.buses.get(id)).cloned();
     option("name", spec.name.clone());
-    option("machine", format!("{machine},accel={accel},memory-backend=mem0"));
+    let smm = if spec.boot.secure { ",smm=on" } else { "" };
+    option(
+        "machine",
+        format!("{machine},accel={accel},memory-backend=mem0{smm}"),
+    );
+    // A kernel that is given has 0, and QEMU refuses a number that is there twice.
+    let boot_index = |kind, name: &str, index: usize| {
+        1 + spec.boot.rank(kind, name).unwrap_or(spec.boot.order.len()) * RANK_INDICES + index
+    };
     option("cpu", cpu);
     if let Some(uuid) = &spec.machine.uuid {
         option("uuid", uuid.clone());
@@ -236,12 +262,51 @@ pub(crate) fn arguments(
         option("drive", flash(0, code) + ",readonly=on");
         option("drive", flash(1, &dir.uefi_variables()));
     }
+    if spec.boot.secure {
+        option(
+            "global",
+            "driver=cfi.pflash01,property=secure,value=on".to_owned(),
+        );
+        // The firmware cannot resume from memory with SMM.
+        option("global", "ICH9-LPC.disable_s3=1".to_owned());
+    }
+    // These two are on no bus, so they must have no id: see `Hardware::buses`.
+    if let Some(fd) = passed.tpm {
+        option("chardev", format!("socket,id=tpm0,fd={fd}"));
+        option("tpmdev", "emulator,id=tpm0,chardev=tpm0".to_owned());
+        option("device", "tpm-crb,tpmdev=tpm0".to_owned());
+    }
+    if let Some(guid) = &spec.machine.generation {
+        option("device", format!("vmgenid,guid={guid}"));
+    }
     let layout = spec.layout();
     for port in root_ports(&layout, running) {
         option("device", port);
     }
     let (key, value) = reconnect(version);
+    let mut sata_ports = 0;
     for (index, volume) in spec.volumes.iter().enumerate() {
+        let order = boot_index("disk", &volume.name, index);
+        if volume.bus == Bus::Sata {
+            let (id, nbd) = (
+                format!("sata{sata_ports}"),
+                nbd(&dir.sata_socket(sata_ports), SATA_WAIT_SECONDS),
+            );
+            option(
+                "drive",
+                format!("if=none,id={id},discard=unmap,werror=report,{nbd}"),
+            );
+            // The serial number has 20 bytes, and the names of a VM's disks differ at their ends.
+            let serial = &volume.name[volume.name.len().saturating_sub(20)..];
+            option(
+                "device",
+                format!(
+                    "ide-hd,drive={id},bus=ide.{sata_ports},serial={serial},rotation_rate=1,{GEOMETRY},bootindex={order}"
+                ),
+            );
+            sata_ports += 1;
+            continue;
+        }
         let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
         let port = bus_of(&id).unwrap_or_else(|| port_id(address(&layout, layout.disks[index])));
         option(
@@ -254,10 +319,8 @@ pub(crate) fn arguments(
         option(
             "device",
             format!(
-                "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus={port},bootindex={}",
-                volume.queues,
-                // A kernel that is given has 0, and QEMU refuses a number that is there twice.
-                index + 1
+                "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus={port},bootindex={order}",
+                volume.queues
             ),
         );
     }
@@ -293,32 +356,46 @@ pub(crate) fn arguments(
             .map(|mtu| format!(",host_mtu={mtu}"))
             .unwrap_or_default();
         let at = address(&layout, layout.nics[index]);
+        let (model, mtu) = match network.model {
+            NicModel::Virtio => ("virtio-net-pci", &*mtu),
+            NicModel::E1000e => ("e1000e", ""),
+            NicModel::Vmxnet3 => ("vmxnet3", ""),
+        };
+        let order = spec
+            .boot
+            .rank("network", "")
+            .map(|_| format!(",bootindex={}", boot_index("network", "", index)))
+            .unwrap_or_default();
         option(
             "device",
-            format!("virtio-net-pci,netdev=net{index}{mac}{mtu},addr={at:x}"),
+            format!("{model},netdev=net{index}{mac}{mtu},addr={at:x}{order}"),
         );
     }
+    // By default after the disks: the firmware skips an empty disk, and boots it once a system is installed.
+    let drive = |index: usize, volume: &str, medium: &str| {
+        let (id, order) = (cdrom_id(volume), boot_index("cdrom", "", VOLUMES_MAX + index));
+        let bus = bus_of(&id).unwrap_or_else(|| format!("ide.{}", sata_ports + index));
+        format!("ide-cd,id={id}{medium},bus={bus},bootindex={order}")
+    };
     for (index, volume) in spec.cdroms.iter().enumerate() {
-        let socket = escaped(&dir.cdrom_socket(index));
         option(
             "drive",
             format!(
-                "if=none,id=cd{index},media=cdrom,readonly=on,driver=raw,file.driver=nbd,file.server.type=unix,\
-                 file.server.path={socket},file.reconnect-delay={CDROM_WAIT_SECONDS}"
+                "if=none,id=cd{index},media=cdrom,readonly=on,{}",
+                nbd(&dir.cdrom_socket(index), CDROM_WAIT_SECONDS)
             ),
         );
-        // After the disks: the firmware skips an empty disk, and boots it once a system is installed.
-        let (id, order) = (cdrom_id(volume), VOLUMES_MAX + 1 + index);
-        let bus = bus_of(&id).unwrap_or_else(|| format!("ide.{index}"));
-        option(
-            "device",
-            format!("ide-cd,id={id},drive=cd{index},bus={bus},bootindex={order}"),
-        );
+        option("device", drive(index, volume, &format!(",drive=cd{index}")));
     }
-    for (volume, bus) in running.into_iter().flat_map(Hardware::drives) {
-        if !spec.cdroms.iter().any(|cdrom| cdrom == volume) {
-            option("device", format!("ide-cd,id={},bus={bus}", cdrom_id(volume)));
-        }
+    let mut empty = match running {
+        Some(running) => Vec::from_iter(running.drives().map(|(volume, _)| volume)),
+        None => Vec::from_iter(
+            (spec.cdrom_drive && spec.cdroms.is_empty() && sata_ports < CDROMS_MAX).then_some(NO_MEDIUM),
+        ),
+    };
+    empty.retain(|volume| spec.cdroms.iter().all(|cdrom| cdrom != volume));
+    for (index, volume) in (spec.cdroms.len()..).zip(empty) {
+        option("device", drive(index, volume, ""));
     }
     if spec.display {
         option("vnc", format!("unix:{},share=ignore", escaped(&dir.vnc_socket())));
@@ -340,166 +417,28 @@ pub(crate) fn arguments(
             format!("virtio-balloon-pci,free-page-reporting=on,addr={at}"),
         );
     }
+    if spec.agent {
+        let at = if spec.display || spec.free_page_reporting {
+            "1e.2"
+        } else {
+            "1e.0"
+        };
+        option(
+            "chardev",
+            format!(
+                "socket,id={AGENT_ID},path={},server=on,wait=off",
+                escaped(&dir.agent_socket())
+            ),
+        );
+        option("device", format!("virtio-serial-pci,max_ports=2,addr={at}"));
+        option(
+            "device",
+            format!("virtserialport,chardev={AGENT_ID},name=org.qemu.guest_agent.0"),
+        );
+    }
     args.extend(["-nodefaults".to_owned(), "-no-user-config".to_owned()]);
     args
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::RuntimeRoot;
-
-    fn spec() -> VmSpec {
-        VmSpec::parse(
-            "name='v'\nvcpus=3\nmemory='1G'\nserial_log='/a,b'\n[boot]\nkernel='/k'\ncmdline='x y'\n\
-             [[volumes]]\nname='root'\nsocket='/s,1'\nqueues=2\n[[networks]]\ntap='tap0'\nmac='52:54:00:00:00:01'\nmtu=1400",
-        )
-        .unwrap()
-    }
-
-    #[test]
-    fn the_command_line_has_all_values_of_the_specification() {
-        let dir = RuntimeRoot::new("/run,1").vm("v");
-        let line = arguments(&spec(), Accel::Tcg, &dir, &Passed::default(), None, (7, 2), None).join(" ");
-        for part in [
-            "-machine q35,accel=tcg,memory-backend=mem0",
-            "-cpu max",
-            "-smp 3",
-            "-m 1048640K",
-            "memory-backend-memfd,id=mem0,size=1073807360,share=on",
-            "-qmp unix:/run,,1/v/api.sock,server=on,wait=off",
-            "socket,id=serial0,path=/run,,1/v/tty.sock,server=on,wait=off,logfile=/a,,b,logappend=on",
-            "-kernel /k",
-            "-append x y",
-            "socket,id=chr-root,path=/s,,1,reconnect=1 ",
-            "vhost-user-blk-pci,id=vol-root,chardev=chr-root,num-queues=2,bus=port0,bootindex=1 ",
-            "tap,id=net0,ifname=tap0,script=no,downscript=no",
-            "virtio-net-pci,netdev=net0,mac=52:54:00:00:00:01,host_mtu=1400",
-        ] {
-            assert!(line.contains(part), "{part} is missing in {line}");
-        }
-        assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
-        let line = arguments(&spec(), Accel::Kvm, &dir, &Passed::default(), None, (9, 2), None).join(" ");
-        assert!(line.contains("-m 1048576K"), "{line}");
-        assert!(
-            line.contains("accel=kvm") && line.contains("-cpu host") && line.contains(",reconnect-ms=1000"),
-            "{line}"
-        );
-    }
-
-    /// The target of a live migration builds the command line anew, so that of a released definition must never change.
-    #[test]
-    fn a_released_definition_keeps_its_hardware() {
-        let mut spec = spec();
-        (spec.display, spec.cdroms) = (true, vec!["iso".into()]);
-        spec.cloud_init = toml::from_str("instance = 'i'").ok();
-        let dir = RuntimeRoot::new("/r").vm("v");
-        let line = |spec: &VmSpec| {
-            arguments(spec, Accel::Kvm, &dir, &Passed::default(), None, (10, 0), None).join(" ")
-        };
-        let released = line(&spec);
-        assert_eq!(
-            released.replace(" -", "\n-") + "\n",
-            include_str!("qemu/released.txt")
-        );
-        (spec.free_page_reporting, spec.networks[0].vhost) = (true, true);
-        let balloon = " -device virtio-balloon-pci,free-page-reporting=on,addr=1e.3 -nodefaults";
-        let expected = released
-            .replace("downscript=no", "downscript=no,vhost=on")
-            .replace(" -nodefaults", balloon);
-        assert_eq!(line(&spec), expected);
-    }
-
-    #[test]
-    fn uefi_boots_the_first_volume_and_cloud_init_has_its_own_disk() {
-        let text = "name='v'\nmemory='1G'\n[boot]\nuefi=true\n[cloud_init]\ninstance='i'\n[[volumes]]\nname='a'\nsocket='/s'";
-        let spec = VmSpec::parse(text).unwrap();
-        let flash = Flash {
-            code: "/code".into(),
-            variables: "/template".into(),
-        };
-        let dir = RuntimeRoot::new("/r").vm("v");
-        let line = arguments(
-            &spec,
-            Accel::Tcg,
-            &dir,
-            &Passed::default(),
-            Some(&flash),
-            (7, 2),
-            None,
-        )
-        .join(" ");
-        for part in [
-            "-drive if=pflash,format=raw,unit=0,file=/code,readonly=on",
-            "-drive if=pflash,format=raw,unit=1,file=/r/v/uefi.vars ",
-            ",bus=port0,bootindex=1 ",
-            "readonly=on,file=/r/v/seed.img",
-        ] {
-            assert!(line.contains(part), "{part} is missing in {line}");
-        }
-    }
-
-    #[test]
-    fn windows_gets_local_time_and_hyper_v() {
-        let mut spec = spec();
-        let line = |spec: &VmSpec| {
-            arguments(
-                spec,
-                Accel::Kvm,
-                &RuntimeRoot::new("/r").vm("v"),
-                &Passed::default(),
-                None,
-                (7, 2),
-                None,
-            )
-            .join(" ")
-        };
-        assert!(
-            ["-uuid", "-rtc", "hv-"]
-                .iter()
-                .all(|part| !line(&spec).contains(part))
-        );
-        spec.machine.windows = true;
-        assert!(line(&spec).contains("-cpu host,hv-relaxed,") && line(&spec).contains("-rtc base=localtime"));
-    }
-
-    #[test]
-    fn a_machine_that_is_filled_one_by_one_has_a_slot_for_every_device() {
-        for first in 1..=VOLUMES_MAX {
-            let volume = |number: usize| crate::VolumeSpec {
-                name: format!("v{number}"),
-                ..spec().volumes[0].clone()
-            };
-            let mut spec = spec();
-            spec.volumes = (0..first).map(volume).collect();
-            spec.cloud_init = toml::from_str("instance = 'i'").ok();
-            let places = |spec: &VmSpec| {
-                let layout = spec.layout();
-                let all = layout.seed.iter().chain(&layout.nics[..1]).chain(&layout.disks);
-                all.map(|&index| address(&layout, index)).collect::<Vec<_>>()
-            };
-            for number in first..VOLUMES_MAX {
-                let before = places(&spec);
-                let ports = root_ports(&spec.layout(), None).join(" ");
-                spec = spec.changed(|spec| spec.volumes.push(volume(number)));
-                assert!(places(&spec).starts_with(&before));
-                assert!(ports.contains(&format!("id={},", last_port(&spec).unwrap())));
-            }
-            spec = spec.changed(|spec| spec.networks = vec![spec.networks[0].clone(); 4]);
-            let (layout, mut all) = (spec.layout(), places(&spec));
-            all.extend(layout.nics[1..].iter().map(|&index| address(&layout, index)));
-            all.sort_unstable();
-            assert_eq!(all, (1..=ADDRESS_MAX).collect::<Vec<_>>());
-        }
-    }
-
-    #[test]
-    fn versions_are_parsed() {
-        assert_eq!(
-            parse_version("QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7+deb12u18)"),
-            (7, 2)
-        );
-        assert_eq!(parse_version("QEMU emulator version 10.0.3"), (10, 0));
-        assert_eq!(parse_version("something else"), (0, 0));
-    }
-}
+mod tests;

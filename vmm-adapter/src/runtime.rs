@@ -15,6 +15,11 @@
 //! <root>/<name>/uefi.vars   the guest's UEFI variables
 //! <root>/<name>/vnc.sock    the guest's display
 //! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
+//! <root>/<name>/sdN.sock    the same for SATA disk number N
+//! <root>/<name>/media       the volumes that were put into CD-ROM drives since the start
+//! <root>/<name>/qga.sock    the port of the guest agent
+//! <root>/<name>/tpm         a link to the directory in memory that has the state of the TPM
+//! <root>/<name>/tpm.pid     the boot of the machine, and the process of the TPM
 //! <root>/<name>/mem.sock    where the VMM sends or gets the guest in a move
 //! <root>/<name>/NAME.vol    a hard link to the socket of a volume, for a VMM with its own user
 //! <root>/<name>/NAME.copy   a kernel, initramfs or firmware that the VMM could not read where it is
@@ -210,6 +215,11 @@ impl RuntimeRoot {
         self.vm(name).cdrom_socket(index)
     }
 
+    /// The same for the SATA disk with this index.
+    pub fn sata_socket(&self, name: &str, index: usize) -> PathBuf {
+        self.vm(name).sata_socket(index)
+    }
+
     /// The file in which QEMU keeps the UEFI variables. A start creates it if it is missing.
     pub fn uefi_variables(&self, name: &str) -> PathBuf {
         self.vm(name).uefi_variables()
@@ -365,6 +375,22 @@ impl VmDir {
 
     pub(crate) fn cdrom_socket(&self, index: usize) -> PathBuf {
         self.path.join(format!("cd{index}.sock"))
+    }
+
+    pub(crate) fn sata_socket(&self, index: usize) -> PathBuf {
+        self.path.join(format!("sd{index}.sock"))
+    }
+
+    pub(crate) fn agent_socket(&self) -> PathBuf {
+        self.path.join("qga.sock")
+    }
+
+    pub(crate) fn media(&self) -> PathBuf {
+        self.path.join("media")
+    }
+
+    pub(crate) fn tpm(&self) -> PathBuf {
+        self.path.join("tpm")
     }
 
     pub(crate) fn move_socket(&self) -> PathBuf {
@@ -530,6 +556,8 @@ impl VmDir {
             self.api_socket(),
             self.serial_socket(),
             self.vnc_socket(),
+            self.agent_socket(),
+            self.media(),
         ];
         let all = fs::read_dir(&self.path)
             .into_iter()
@@ -563,109 +591,4 @@ pub fn boot() -> Result<String, VmmError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Writes and returns the state of a VM whose VMM is this test's process.
-    fn state(vm: &VmDir) -> String {
-        vm.create_state(VmmKind::Qemu, Accel::Tcg, Confinement::default())
-            .unwrap();
-        let header = fs::read_to_string(vm.state_path()).unwrap();
-        header + &fs::read_to_string("/proc/self/stat").unwrap()
-    }
-
-    #[test]
-    fn the_longest_directory_has_room_for_every_socket() {
-        let dir = tempfile::tempdir().unwrap();
-        let room = crate::spec::SOCKET_PATH_BYTES_MAX - dir.path().as_os_str().len() - "/a/api.sock".len();
-        let root = RuntimeRoot::new(dir.path().join("r".repeat(room - 1)));
-        let vm = root.vm("a");
-        assert_eq!(
-            vm.api_socket().as_os_str().len(),
-            crate::spec::SOCKET_PATH_BYTES_MAX
-        );
-        vm.create().unwrap();
-    }
-
-    #[test]
-    fn a_vm_runs_only_while_the_process_in_its_state_runs() {
-        let dir = tempfile::tempdir().unwrap();
-        let vm = RuntimeRoot::new(dir.path()).vm("a");
-        vm.create().unwrap();
-        assert!(vm.running().unwrap().is_none());
-        let state = state(&vm);
-        assert!(vm.running().unwrap().is_none(), "no process is in the state");
-        let process = Process::from_pid(std::process::id()).unwrap();
-        let recycled = state.replace(&format!(" {} ", process.start_ticks), " 1 ");
-        fs::write(vm.state_path(), recycled).unwrap();
-        assert!(
-            vm.running().unwrap().is_none(),
-            "a recycled process id must not pass for the VM"
-        );
-        assert!(matches!(
-            vm.require(VmmKind::Qemu),
-            Err(VmmError::NotRunning { .. })
-        ));
-        fs::write(vm.state_path(), state).unwrap();
-        assert_eq!(vm.require(VmmKind::Qemu).unwrap().process, process);
-        assert!(matches!(
-            vm.require(VmmKind::CloudHypervisor),
-            Err(VmmError::OtherVmm { .. })
-        ));
-        vm.clear(VmmKind::Qemu).unwrap();
-        assert!(vm.running().unwrap().is_none());
-    }
-
-    /// If the directory is on a disk, any part of the last write may be left after a power loss.
-    #[test]
-    fn a_state_of_an_earlier_boot_is_not_a_running_vm() {
-        let dir = tempfile::tempdir().unwrap();
-        let vm = RuntimeRoot::new(dir.path()).vm("a");
-        vm.create().unwrap();
-        let state = state(&vm);
-        let other = state.replace(boot().unwrap().trim(), "another");
-        assert_ne!(other, state);
-        for left in ["", &state[..20], &"\0".repeat(state.len()), &other] {
-            fs::write(vm.state_path(), left).unwrap();
-            assert_eq!(vm.running().unwrap(), None, "{left:?}");
-        }
-    }
-
-    #[test]
-    fn the_serial_log_survives_a_swap() {
-        let dir = tempfile::tempdir().unwrap();
-        let vm = RuntimeRoot::new(dir.path()).vm("a");
-        vm.create().unwrap();
-        fs::write(vm.serial_log(), "login:").unwrap();
-        for (next, is_kept) in [(VmmKind::CloudHypervisor, true), (VmmKind::Qemu, false)] {
-            state(&vm);
-            vm.clear(next).unwrap();
-            assert_eq!(vm.serial_log().exists(), is_kept);
-        }
-    }
-
-    #[test]
-    fn only_one_command_can_lock_a_vm() {
-        let dir = tempfile::tempdir().unwrap();
-        let vm = RuntimeRoot::new(dir.path()).vm("a");
-        assert!(matches!(vm.lock(), Err(VmmError::NotRunning { .. })));
-        vm.create().unwrap();
-        vm.create_lock().unwrap();
-        let held = vm.lock().unwrap();
-        assert!(matches!(vm.lock(), Err(VmmError::Busy { .. })));
-        drop(held);
-        vm.lock().unwrap();
-    }
-
-    #[test]
-    fn a_root_too_deep_for_a_socket_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let vm = RuntimeRoot::new(dir.path().join("x".repeat(120))).vm("a");
-        assert!(
-            vm.create()
-                .unwrap_err()
-                .to_string()
-                .contains("limit for a socket")
-        );
-    }
-}
+mod tests;

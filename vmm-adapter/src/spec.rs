@@ -9,20 +9,25 @@
 //!
 //! A key that is added must not be written while it has its default value: nodes of earlier versions refuse unknown keys.
 
+mod boot;
 mod first_boot;
 mod machine;
 mod memory;
 mod network;
+mod pending;
+mod volume;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+pub use boot::{Boot, Firmware};
 pub use first_boot::{CloudInit, USER, USER_DATA_MAX};
 pub(crate) use machine::Layout;
 pub use machine::{Machine, Slot};
 pub use memory::Memory;
-pub use network::{NETWORKS_MAX, NetworkSpec, PUBLISH_MAX, Publish};
+pub use network::{NETWORKS_MAX, NetworkSpec, NicModel, PUBLISH_MAX, Publish};
 use serde::{Deserialize, Serialize};
+pub use volume::{Bus, VolumeSpec};
 
 use crate::VmmKind;
 use crate::lines::{line_of, stray_array};
@@ -37,12 +42,18 @@ pub const MEMORY_BYTES_MAX: u64 = 16 << 40;
 pub const VOLUMES_MAX: usize = 24;
 /// Most queues of one volume.
 pub const QUEUES_MAX: u16 = 64;
-/// Most CD-ROM drives of one VM: the ports of its SATA controller.
+/// Most CD-ROM drives and SATA disks of one VM together: the ports of its SATA controller.
 pub const CDROMS_MAX: usize = 6;
 /// Longest name of a VM or a volume, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Longest path of a Unix socket, in bytes: the kernel's limit without the final zero.
 pub const SOCKET_PATH_BYTES_MAX: usize = 107;
+/// Longest notes, in bytes.
+pub const NOTES_BYTES_MAX: usize = 16 << 10;
+/// Most tags of one VM.
+pub const TAGS_MAX: usize = 32;
+/// Longest tag, in characters.
+pub const TAG_CHARS_MAX: usize = 64;
 /// Longest kernel command line, in bytes.
 pub const CMDLINE_BYTES_MAX: usize = 2048;
 
@@ -105,11 +116,20 @@ impl SpecError {
 }
 
 /// One virtual machine.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
     /// The VM's name, and that of its runtime directory.
     pub name: String,
+    /// Any text about the VM.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub notes: String,
+    /// Words by which users find the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Whether the cluster refuses to delete the VM, and to restore a backup over it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
     /// Virtual CPUs.
     #[serde(default = "one")]
     pub vcpus: u32,
@@ -118,6 +138,7 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<String>,
     /// Memory: a number of bytes with an optional suffix K, M, G or T (powers of 1024), as in `"512M"`.
+    #[schema(value_type = String)]
     pub memory: Memory,
     /// How the guest is executed.
     #[serde(default)]
@@ -128,6 +149,7 @@ pub struct VmSpec {
     pub vmm: Option<VmmKind>,
     /// File to which the output of the guest's first serial port is appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub serial_log: Option<PathBuf>,
     /// Whether another node of the cluster starts the VM when its node is lost.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
@@ -150,11 +172,24 @@ pub struct VmSpec {
     /// Whether the guest has a balloon device, by which it gives its free memory back to the machine. The balloon never inflates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub free_page_reporting: bool,
-    /// Volumes of the cluster that the guest sees as CD-ROMs. The firmware tries them after the disks.
+    /// Whether the guest has a port for the QEMU guest agent. Cloud Hypervisor runs it without one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub agent: bool,
+    /// Whether the agent freezes the guest's file systems for snapshots and backups.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub freeze: bool,
+    /// Whether the guest has a VM generation ID, which changes when it is restored or cloned. Cloud Hypervisor runs it without one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub generation_id: bool,
+    /// Whether the guest has an empty CD-ROM drive while it has no `cdroms`. Cloud Hypervisor runs it without one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cdrom_drive: bool,
+    /// Volumes of the cluster that the guest sees as CD-ROMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<String>,
     /// TCP ports of the guest that every node of the cluster forwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
     pub publish: Vec<Publish>,
     /// What the VM boots.
     #[serde(default)]
@@ -177,76 +212,12 @@ fn yes() -> bool {
     true
 }
 
-fn is_unset(path: &Path) -> bool {
-    path.as_os_str().is_empty()
-}
-
 fn one() -> u32 {
     1
 }
 
-fn one_queue() -> u16 {
-    1
-}
-
-/// One disk of a VM: a vhost-user-blk socket that a data plane serves.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumeSpec {
-    /// The volume's name, unique in the VM.
-    pub name: String,
-    /// Absolute path of the vhost-user-blk socket. A cluster fills it in when it has placed the VM on a node.
-    #[serde(default, skip_serializing_if = "is_unset")]
-    pub socket: PathBuf,
-    /// Number of request queues: at most as many as the data plane offers, and as the VM has virtual CPUs.
-    #[serde(default = "one_queue")]
-    pub queues: u16,
-    /// Whether the volume is read-only. The data plane has to enforce this, because a VMM cannot. So the VM does not start if the
-    /// data plane serves the volume writable.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(alias = "read_only", alias = "read-only")]
-    pub readonly: bool,
-}
-
-/// What a VM boots: a kernel, or else its first volume by means of a firmware.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Boot {
-    /// Kernel image.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kernel: Option<PathBuf>,
-    /// Initial RAM file system for the kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub initramfs: Option<PathBuf>,
-    /// Command line for the kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cmdline: Option<String>,
-    /// Boot the first volume with the UEFI firmware that is installed on the machine. Otherwise the VMM's BIOS boots it, if the
-    /// VMM has one.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub uefi: bool,
-    /// The volume of the cluster that keeps the UEFI variables. Without it they stay on the machine that set them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub variables: Option<String>,
-    /// Firmware images. Each VMM needs its own build.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub firmware: Option<Firmware>,
-}
-
-/// Firmware images by VMM.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Firmware {
-    /// For Cloud Hypervisor.
-    #[serde(default, rename = "cloud-hypervisor", skip_serializing_if = "Option::is_none")]
-    pub cloud_hypervisor: Option<PathBuf>,
-    /// For QEMU.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub qemu: Option<PathBuf>,
-}
-
 /// How guest instructions are executed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Accelerator {
     /// KVM if the processor has virtualisation and `/dev/kvm` opens, otherwise emulation if the VMM has it.
@@ -259,6 +230,16 @@ pub enum Accelerator {
 }
 
 impl VmSpec {
+    /// A VM without devices, which has the default of every other key.
+    pub fn new(name: &str, memory: Memory) -> Self {
+        let blank = toml::from_str("name = ''\nmemory = '1M'").expect("all other keys have defaults");
+        VmSpec {
+            name: name.to_owned(),
+            memory,
+            ..blank
+        }
+    }
+
     /// Reads and checks a specification. Relative paths in it are taken from the directory of the file.
     ///
     /// # Errors
@@ -307,6 +288,10 @@ impl VmSpec {
             return Err(invalid("volumes.socket", problem)
                 .at_index(number)
                 .with_line(text));
+        }
+        if spec.machine.generation.is_some() {
+            let problem = "the cluster chooses it; write `generation_id = true` instead";
+            return Err(invalid("machine.generation", problem).with_line(text));
         }
         network::check_unplaced(&spec.networks).map_err(|error| error.with_line(text))?;
         spec.unplace();
@@ -400,11 +385,19 @@ impl VmSpec {
         self.boot
             .check(!self.volumes.is_empty() || !self.cdroms.is_empty())?;
         self.machine.check()?;
+        self.boot.check_order(&self.volumes)?;
+        self.check_labels()?;
         if let Some(cloud_init) = &self.cloud_init {
             cloud_init.check()?;
         }
         check_count("volumes", self.volumes.len(), VOLUMES_MAX)?;
         check_count("cdroms", self.cdroms.len(), CDROMS_MAX)?;
+        if self.sata_disks().count() + self.cdroms.len() > CDROMS_MAX {
+            let problem = format!(
+                "SATA disks and CD-ROMs share {CDROMS_MAX} ports; give some disks `bus = \"virtio\"`"
+            );
+            return Err(invalid("volumes.bus", problem));
+        }
         let (mut names, mut sockets) = (BTreeSet::new(), BTreeSet::new());
         for (number, volume) in self.volumes.iter().enumerate() {
             let invalid = |field: &str, problem| Err(invalid(field, problem).at_index(number));
@@ -437,7 +430,8 @@ impl VmSpec {
         }
         let cdroms = self.cdroms.iter().map(|name| ("cdroms", name));
         let variables = self.boot.variables.iter().map(|name| ("boot.variables", name));
-        for (number, (field, name)) in cdroms.chain(variables).enumerate() {
+        let tpm = self.boot.tpm.iter().map(|name| ("boot.tpm", name));
+        for (number, (field, name)) in cdroms.chain(variables).chain(tpm).enumerate() {
             check_name(field, name).map_err(|error| error.at_index(number))?;
             if !names.insert(name) {
                 let problem = format!("the VM has volume {name} twice; a volume can be attached only once");
@@ -447,6 +441,55 @@ impl VmSpec {
         network::check(&self.networks, &self.publish)
     }
 
+    fn check_labels(&self) -> Result<(), SpecError> {
+        if self.notes.len() > NOTES_BYTES_MAX
+            || self
+                .notes
+                .contains(|c: char| c.is_control() && !"\n\r\t".contains(c))
+        {
+            return Err(invalid(
+                "notes",
+                format!("must be text of at most {NOTES_BYTES_MAX} bytes, without control characters"),
+            ));
+        }
+        check_count("tags", self.tags.len(), TAGS_MAX)?;
+        match self.tags.iter().position(|tag| !is_tag(tag)) {
+            Some(at) => {
+                let problem = format!(
+                    "{:?} is not a tag; use 1 to {TAG_CHARS_MAX} characters, without spaces and commas",
+                    self.tags[at]
+                );
+                Err(invalid("tags", problem).at_index(at))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The disks to whose sockets the VMM connects.
+    pub fn virtio_disks(&self) -> impl Iterator<Item = &VolumeSpec> {
+        self.volumes.iter().filter(|volume| volume.bus == Bus::Virtio)
+    }
+
+    /// The disks that the caller of the start serves by NBD, in the order of their ports.
+    pub fn sata_disks(&self) -> impl Iterator<Item = &VolumeSpec> {
+        self.volumes.iter().filter(|volume| volume.bus == Bus::Sata)
+    }
+
+    /// The first key in use for hardware that only QEMU emulates.
+    pub fn emulated_key(&self) -> Option<&'static str> {
+        let keys = [
+            ("volumes.bus", self.sata_disks().next().is_some()),
+            (
+                "networks.model",
+                self.networks.iter().any(|nic| nic.model != NicModel::Virtio),
+            ),
+            ("boot.secure", self.boot.secure),
+            ("boot.tpm", self.boot.tpm.is_some()),
+            ("boot.order", !self.boot.order.is_empty()),
+        ];
+        keys.into_iter().find_map(|(key, is_used)| is_used.then_some(key))
+    }
+
     /// The processor model, unless the guest sees the machine's own. Under KVM `max` means that, too.
     pub fn cpu_model(&self) -> Option<&str> {
         self.cpu
@@ -454,10 +497,13 @@ impl VmSpec {
             .filter(|model| !matches!(*model, "host" | "max"))
     }
 
-    /// The names of all volumes: the disks, the CD-ROMs, and the volume with the UEFI variables.
+    /// The names of all volumes: the disks, the CD-ROMs, and those with the UEFI variables and the TPM.
     pub fn volume_names(&self) -> impl Iterator<Item = &String> {
         let disks = self.volumes.iter().map(|volume| &volume.name);
-        disks.chain(&self.cdroms).chain(&self.boot.variables)
+        disks
+            .chain(&self.cdroms)
+            .chain(&self.boot.variables)
+            .chain(&self.boot.tpm)
     }
 
     /// The first key in use that works only in a cluster.
@@ -465,6 +511,9 @@ impl VmSpec {
         let keys = [
             ("cdroms", !self.cdroms.is_empty()),
             ("boot.variables", self.boot.variables.is_some()),
+            ("boot.tpm", self.boot.tpm.is_some()),
+            ("volumes.bus", self.sata_disks().next().is_some()),
+            ("generation_id", self.generation_id),
             ("publish", !self.publish.is_empty()),
             (
                 "networks.network",
@@ -475,105 +524,20 @@ impl VmSpec {
     }
 }
 
+/// Whether a text can be a tag.
+pub fn is_tag(text: &str) -> bool {
+    (1..=TAG_CHARS_MAX).contains(&text.chars().count())
+        && !text.contains(|c: char| c.is_control() || c.is_whitespace() || c == ',')
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 fn check_count(field: &str, count: usize, most: usize) -> Result<(), SpecError> {
     match count <= most {
         true => Ok(()),
         false => Err(invalid(field, format!("{count} are too many; at most {most}"))),
-    }
-}
-
-impl Boot {
-    /// Whether the kernel is the program's own small guest.
-    pub(crate) fn is_built_in(&self) -> bool {
-        self.kernel.as_deref() == Some(Path::new(crate::guest::BUILT_IN))
-    }
-
-    fn check(&self, has_volume: bool) -> Result<(), SpecError> {
-        if self.variables.is_some() && !self.uefi {
-            return Err(invalid("boot.variables", "needs `uefi = true`; add it"));
-        }
-        if self.uefi && (self.kernel.is_some() || self.firmware.is_some()) {
-            return Err(invalid(
-                "boot.uefi",
-                "can not be combined with `kernel` or `firmware`; leave one of them out",
-            ));
-        }
-        match (&self.kernel, &self.firmware) {
-            (None, None) if !has_volume => {
-                return Err(invalid("boot", "nothing to boot; give a volume, or `kernel`"));
-            }
-            (None, None) if self.initramfs.is_some() || self.cmdline.is_some() => {
-                return Err(invalid("boot", "`initramfs` and `cmdline` need `kernel`; add it"));
-            }
-            (Some(_), Some(_)) => {
-                return Err(invalid(
-                    "boot",
-                    "has both `kernel` and `firmware`; leave one of them out",
-                ));
-            }
-            (None, Some(_)) if self.initramfs.is_some() || self.cmdline.is_some() => {
-                return Err(invalid(
-                    "boot",
-                    "`initramfs` and `cmdline` need `kernel`; leave them out with `firmware`",
-                ));
-            }
-            (
-                None,
-                Some(Firmware {
-                    cloud_hypervisor: None,
-                    qemu: None,
-                }),
-            ) => {
-                return Err(invalid(
-                    "boot.firmware",
-                    "no image; give `cloud-hypervisor`, `qemu` or both",
-                ));
-            }
-            _ => {}
-        }
-        let image =
-            |vmm: fn(&Firmware) -> &Option<PathBuf>| self.firmware.as_ref().and_then(|f| vmm(f).as_ref());
-        for (field, path) in [
-            ("boot.kernel", self.kernel.as_ref()),
-            ("boot.initramfs", self.initramfs.as_ref()),
-            ("boot.firmware.cloud-hypervisor", image(|f| &f.cloud_hypervisor)),
-            ("boot.firmware.qemu", image(|f| &f.qemu)),
-        ] {
-            path.map_or(Ok(()), |path| check_path(field, path))?;
-        }
-        match &self.cmdline {
-            Some(text) if text.len() > CMDLINE_BYTES_MAX || text.contains(['\0', '\n']) => Err(invalid(
-                "boot.cmdline",
-                format!("must be one line of at most {CMDLINE_BYTES_MAX} bytes"),
-            )),
-            _ => Ok(()),
-        }
-    }
-}
-
-impl VolumeSpec {
-    /// Checks every value of one volume.
-    ///
-    /// # Errors
-    /// Returns the first value that is not valid, with its key.
-    pub fn check(&self) -> Result<(), SpecError> {
-        check_name("volumes.name", &self.name)?;
-        if self.socket.as_os_str().is_empty() {
-            let problem = format!(
-                "volume {} has no socket; give the one on which `unibody serve` serves it, or, if it is a volume of a \
-                 cluster, name one of the cluster's nodes",
-                self.name
-            );
-            return Err(invalid("volumes.socket", problem));
-        }
-        check_socket("volumes.socket", &self.socket)?;
-        if !(1..=QUEUES_MAX).contains(&self.queues) {
-            return Err(invalid(
-                "volumes.queues",
-                format!("{} is out of range; give 1 to {QUEUES_MAX}", self.queues),
-            ));
-        }
-        Ok(())
     }
 }
 

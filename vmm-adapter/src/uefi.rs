@@ -9,8 +9,10 @@ use crate::{VmSpec, VmmError, VmmKind};
 
 /// Where descriptions are. One of the first directory replaces another of the same name.
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
-/// Features that rule a firmware out. Our machines have no SMM or TDX, and enrolled keys refuse unsigned systems.
-const UNWANTED: [&str; 3] = ["requires-smm", "enrolled-keys", "intel-tdx"];
+/// The features that a firmware has for Secure Boot, and lacks otherwise: enrolled keys refuse unsigned systems.
+const SECURE: [&str; 2] = ["requires-smm", "enrolled-keys"];
+/// The certificate by which Microsoft signs Windows since that of 2011 has expired.
+const WINDOWS_CERTIFICATE: &str = "Windows UEFI CA 2023";
 
 /// A firmware in two parts.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,14 +53,39 @@ struct Target {
 }
 
 /// The one to use on this machine.
-pub(crate) fn find() -> Result<Flash, VmmError> {
-    find_in(&DIRS.map(Path::new)).ok_or_else(|| VmmError::Unsupported {
+pub(crate) fn find(is_secure: bool) -> Result<Flash, VmmError> {
+    let purpose = if is_secure {
+        "with the keys for Secure Boot"
+    } else {
+        "for it"
+    };
+    find_in(&DIRS.map(Path::new), is_secure).ok_or_else(|| VmmError::Unsupported {
         kind: VmmKind::Qemu,
-        problem: "there is no UEFI firmware for it; on Debian, `apt install ovmf`".to_owned(),
+        problem: format!("there is no UEFI firmware {purpose}; on Debian, `apt install ovmf`"),
     })
 }
 
-fn find_in(dirs: &[&Path]) -> Option<Flash> {
+/// That of a VM, if it boots by UEFI.
+pub(crate) fn of(spec: &VmSpec) -> Result<Option<Flash>, VmmError> {
+    spec.boot.uefi.then(|| find(spec.boot.secure)).transpose()
+}
+
+/// A checksum of the firmware for Secure Boot. A TPM measures the firmware, so a guest can notice a difference between nodes.
+pub fn secure_firmware() -> Option<u32> {
+    Some(unibody_dataplane::checksum::crc32c(
+        &std::fs::read(find(true).ok()?.code).ok()?,
+    ))
+}
+
+/// A notice if the variables in this file would refuse a recent Windows.
+pub(crate) fn outdated_keys(variables: &Path) -> Option<String> {
+    let (bytes, name) = (std::fs::read(variables).ok()?, WINDOWS_CERTIFICATE.as_bytes());
+    bytes.windows(name.len()).all(|part| part != name).then(|| format!(
+"its keys for Secure Boot lack the {WINDOWS_CERTIFICATE}. If an installer is refused, install a newer ovmf on all nodes, and create the VM again"
+))
+}
+
+fn find_in(dirs: &[&Path], is_secure: bool) -> Option<Flash> {
     let mut described = BTreeMap::new();
     for dir in dirs {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -66,10 +93,11 @@ fn find_in(dirs: &[&Path]) -> Option<Flash> {
         }
     }
     let mut texts = described.values().filter_map(|path| std::fs::read(path).ok());
-    texts.find_map(|text| flash(serde_json::from_slice(&text).ok()?))
+    texts.find_map(|text| flash(serde_json::from_slice(&text).ok()?, is_secure))
 }
 
-fn flash(described: Description) -> Option<Flash> {
+fn flash(described: Description, is_secure: bool) -> Option<Flash> {
+    let has = |name: &str| described.features.iter().any(|feature| feature == name);
     let is_ours = |target: &Target| {
         let mut machines = target.machines.iter();
         target.architecture == "x86_64" && machines.any(|machine| machine.starts_with("pc-q35"))
@@ -78,10 +106,8 @@ fn flash(described: Description) -> Option<Flash> {
     let fits = described.interface_types.iter().any(|kind| kind == "uefi")
         && described.mapping.device == "flash"
         && described.targets.iter().any(is_ours)
-        && !described
-            .features
-            .iter()
-            .any(|feature| UNWANTED.contains(&feature.as_str()));
+        && SECURE.iter().all(|name| has(name) == is_secure)
+        && !has("intel-tdx");
     let found = Flash {
         code: raw(described.mapping.executable)?,
         variables: raw(described.mapping.nvram_template)?,
@@ -143,7 +169,12 @@ mod tests {
         // This feature says what the firmware supports, not what it needs.
         describe(&all, "60-plain.json", "plain", "amd-sev-es");
         std::fs::write(all.join("50-broken.json"), "{").unwrap();
-        let found = || find_in(&[&own, &all]).unwrap().code;
+        let found = || find_in(&[&own, &all], false).unwrap().code;
+        assert_eq!(
+            find_in(&[&all], true),
+            None,
+            "without keys it would enforce nothing"
+        );
         assert_eq!(found(), all.join("plain"));
         describe(&own, "60-plain.json", "mine", "acpi-s3");
         assert_eq!(found(), own.join("mine"));

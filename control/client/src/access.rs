@@ -122,10 +122,14 @@ pub struct CreatedToken {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewCertificate {
-    /// The certificate, followed by any intermediate ones, as PEM.
+    /// The certificate and any intermediate ones, in any order: PEM, or the Base64 of a file in PEM, DER, PKCS #7 or PKCS #12.
     pub chain: String,
-    /// Its private key as PEM, without a passphrase.
+    /// Its private key in the same way, unless `chain` has that.
+    #[serde(default)]
     pub key: Secret,
+    /// The passphrase of the key or the PKCS #12 file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<Secret>,
 }
 
 /// A certificate.

@@ -224,6 +224,21 @@ pub struct VmSummary {
     /// Its limits on CPU and network, if it has any. Those of its disks are in its volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<crate::vm_limit::VmLimits>,
+    /// Its tags.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    /// Whether it is protected from deletion, and from a restore over it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
+    /// While a restore over it is unfinished: the snapshot of what it had before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<String>,
+    /// The keys of its definition whose changes wait for a restart. Only in the status.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<String>,
+    /// Whether its guest agent answers, if it runs with `agent = true`. Only in the status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<bool>,
 }
 
 fn yes() -> bool {
@@ -241,6 +256,9 @@ pub struct NicSummary {
     pub mac: Option<String>,
     /// The IPv4 address in a NAT network.
     pub address: Option<String>,
+    /// The addresses that the guest agent reports. The guest can claim any. Only in the status.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reported: Vec<String>,
 }
 
 /// A network.

@@ -165,6 +165,22 @@ impl Client {
         }
     }
 
+    /// An answer of any length, which may take hours.
+    pub(crate) fn get_stream(&self, path: &str) -> Result<impl std::io::Read + use<>> {
+        match self
+            .request(ureq::Agent::get, path)
+            .config()
+            .timeout_global(None)
+            .build()
+            .call()
+        {
+            Ok(answer) if answer.status().is_success() => Ok(answer.into_body().into_reader()),
+            failed => self
+                .answer::<()>(false, failed)
+                .and_then(|()| anyhow::bail!("the node has sent no data")),
+        }
+    }
+
     /// The status of the cluster.
     pub fn status(&self) -> Result<ClusterStatus> {
         self.get("/v1/status")

@@ -23,6 +23,7 @@ pub mod connection;
 pub mod counters;
 mod disaster;
 pub mod drills;
+pub mod guest_files;
 pub mod guest_password;
 pub mod layout;
 pub mod live;
@@ -45,6 +46,7 @@ pub mod url;
 pub mod usage;
 pub mod vm_host;
 pub mod vm_limit;
+pub mod vms;
 
 pub use cluster::{Client, segment};
 pub use target::{Serving, Target};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// Whether a node has accepted a change from this process.
 pub(crate) static HAS_CHANGED: AtomicBool = AtomicBool::new(false);
 
-/// The errors that say nothing about whether the request is allowed.
+/// The errors that programs have to tell apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
@@ -17,6 +17,9 @@ pub enum ErrorCode {
     NoMajority,
     /// The change, or a part of it, may or may not have happened.
     Undecided,
+    /// What the request names does not exist. This is for other clients: ours reads it as no code.
+    #[serde(skip_deserializing)]
+    NotFound,
 }
 
 impl ErrorCode {
@@ -56,7 +59,8 @@ impl ErrorCode {
 pub struct Problem {
     /// What is wrong, and what to do.
     pub error: String,
-    /// `node-late` or `no-majority`: nothing was changed, and repeating is safe. `undecided`: the change may have happened. Other errors have no code.
+    /// `node-late` or `no-majority`: nothing was changed, and repeating is safe. `undecided`: the change may have happened.
+    /// `not-found`: what the request names does not exist. Other errors have no code.
     #[serde(default, deserialize_with = "known", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub code: Option<ErrorCode>,

@@ -166,6 +166,9 @@ pub struct VolumePast {
     pub image: bool,
     /// It was deleted, and is kept for its clones.
     pub kept: bool,
+    /// It is a read-only clone that is deleted when nothing uses it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
     /// The space of deleted snapshots is still being freed.
     pub freeing: bool,
 }
@@ -179,6 +182,7 @@ impl VolumePast {
             base: past.base.as_ref().map(|origin| origin.volume.clone()),
             image: past.image,
             kept: past.kept,
+            temporary: past.until.is_some(),
             freeing: past.unswept.is_some(),
         };
         (summary != VolumePast::default()).then_some(summary)

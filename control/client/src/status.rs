@@ -91,8 +91,10 @@ pub fn plain_among_encrypted<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OlderStatus {
     /// The position of the older copy.
+    #[schema(value_type = Vec<u64>)]
     pub found: (u64, u64),
     /// The last known position of the disk.
+    #[schema(value_type = Vec<u64>)]
     pub recorded: (u64, u64),
 }
 
@@ -250,6 +252,12 @@ pub struct NodeStatus {
     /// Those of `vms` that are paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paused: Vec<String>,
+    /// What else there is to say about `vms`.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub guests: std::collections::BTreeMap<String, crate::vm_host::GuestReport>,
+    /// A checksum of its UEFI firmware for Secure Boot, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<u32>,
     /// Why the node cannot provide a network, by network.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub network_lacks: std::collections::BTreeMap<String, String>,

@@ -118,9 +118,10 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
         .map_err(|_| "the key is not PEM, or has a passphrase: `openssl pkey -in FILE` converts it")?;
     CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => {
-            "the key does not belong to the first certificate: put the nodes' certificate before the others"
+            "the key does not belong to the certificate: give the one with which that was requested"
                 .into()
         }
+rustls::Error::General(_) => "the key is of a kind that browsers or nodes do not support, such as P-521: get a certificate for RSA with 2048 to 4096 bits, P-256 or P-384".into(),
         other => format!("the certificate or its key can not be used: {other}"),
     })
 }

@@ -15,8 +15,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+mod guest;
 mod mover;
 
+pub use guest::{GuestReport, NodeVolumes, Quiesced};
 pub use mover::{Progress, VmMover};
 
 /// Part of every error with which a machine refuses a guest for want of real memory. The leader looks for it in the reason of
@@ -33,8 +35,8 @@ pub struct VmNeeds {
     pub name: String,
     /// Memory, bytes.
     pub memory: u64,
-    /// Names of all its volumes: its disks in the order in which the guest sees them, its CD-ROMs, and the volume with
-    /// its UEFI variables.
+    /// Names of all its volumes: its disks in the order in which the guest sees them, its CD-ROMs, and those with
+    /// its UEFI variables and its TPM.
     pub volumes: Vec<String>,
     /// Its network interfaces, in the order in which the guest sees them.
     pub nics: Vec<NicNeed>,
@@ -44,6 +46,8 @@ pub struct VmNeeds {
     pub ha: bool,
     /// Where it may run.
     pub rules: unibody_state::VmRules,
+    /// Its tags and its protection.
+    pub labels: unibody_state::VmLabels,
     /// The oldest control format whose nodes can read all keys of the definition.
     pub format: u32,
 }
@@ -102,6 +106,10 @@ pub enum VmChange {
     AddVolume(VmVolume),
     /// Remove the volume with this name.
     RemoveVolume(String),
+    /// Put this volume into a CD-ROM drive, in place of the last CD-ROM unless the flag is set.
+    Insert(String, bool),
+    /// Give the VM this name.
+    Rename(String),
 }
 
 /// An action on the process of a VM, on the node where it runs.
@@ -138,6 +146,11 @@ pub enum VmAct {
         /// How long the guest may take to release the volume.
         seconds: u64,
     },
+    /// Put a volume that is served on the VM's node into an empty CD-ROM drive. Without one, the VM gets it at its next start.
+    Insert {
+        /// The volume.
+        volume: String,
+    },
 }
 
 /// The error of [`VmAct::AddVolume`] while the node does not serve the volume in the way that the VM needs.
@@ -149,6 +162,14 @@ pub fn not_served(volume: &str) -> String {
 pub const SECONDS_MAX: u64 = 3600;
 
 impl VmAct {
+    /// The volume that the VM gets.
+    pub fn new_volume(&self) -> Option<&String> {
+        match self {
+            VmAct::AddVolume(VmVolume { volume, .. }) | VmAct::Insert { volume } => Some(volume),
+            _ => None,
+        }
+    }
+
     /// Whether the action runs at once, even while another one is in progress. Such an action does not disturb others,
     /// and must not wait for them: it has to be possible to kill a VM whose guest does not shut down.
     pub fn is_immediate(&self) -> bool {
@@ -163,7 +184,7 @@ impl VmAct {
     pub fn needs_newest_state(&self) -> bool {
         matches!(
             self,
-            VmAct::AddVolume(_) | VmAct::RemoveVolume { .. } | VmAct::Stop { .. }
+            VmAct::AddVolume(_) | VmAct::Insert { .. } | VmAct::RemoveVolume { .. } | VmAct::Stop { .. }
         )
     }
 
@@ -210,8 +231,8 @@ pub trait VmHost: Send + Sync {
     }
 
     /// Starts a VM whose volumes are served at these sockets. Succeeds if the VM already runs. `nics` has one
-    /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices. `instance` gives
-    /// the number of a volume that changes whenever its contents go back, as in a restore.
+    /// entry for each of [`VmNeeds::nics`]. It may be empty if the definition names only tap devices. `generation` is
+    /// [that of the VM](unibody_state::Vm::generation).
     ///
     /// # Errors
     /// If the VM does not run afterwards: the reason.
@@ -220,8 +241,40 @@ pub trait VmHost: Send + Sync {
         definition: &str,
         volumes: &[(String, PathBuf)],
         nics: &[VmNic],
-        instance: &dyn Fn(&str) -> u128,
+        generation: u64,
     ) -> Result<(), String>;
+
+    /// The specification in a definition, as JSON with the keys of its TOML.
+    ///
+    /// # Errors
+    /// If the definition cannot be read.
+    fn spec_of(&self, definition: &str) -> Result<serde_json::Value, String> {
+        serde_json::from_str(definition).map_err(|error| error.to_string())
+    }
+
+    /// To be called once the node's control state is current. Until then SATA disks, UEFI variables and TPMs wait.
+    fn connect(&self, _volumes: Box<dyn NodeVolumes>) {}
+
+    /// What there is to say about a running VM that has this definition by now. The call does not block.
+    fn report(&self, _name: &str, _definition: &str) -> GuestReport {
+        GuestReport::default()
+    }
+
+    /// The VM that ran with a volume at the last [`VmHost::running`]. An edit may have taken that from its definition.
+    fn guest_with(&self, _volume: &str) -> Option<String> {
+        None
+    }
+
+    /// A checksum of the firmware for Secure Boot, as of the last [`VmHost::running`]. The call does not block.
+    fn firmware(&self) -> Option<u32> {
+        None
+    }
+
+    /// Prepares a VM for a snapshot: freezes its file systems, and saves its TPM and UEFI variables. What fails becomes an event.
+    /// `None` if there is nothing to do.
+    fn quiesce(&self, _name: &str, _definition: &str) -> Option<Box<dyn Quiesced>> {
+        None
+    }
 
     /// What this machine lacks to run a VM: a VMM, a firmware, a file, or a tap device of the operator. Each text says
     /// what to do. The call only looks for files and starts no process.
@@ -279,7 +332,7 @@ pub trait VmHost: Send + Sync {
     ///
     /// # Errors
     /// If the VM runs and cannot reach the socket: the reason.
-    fn renew_sockets(&self, _name: &str) -> Result<(), String> {
+    fn renew_sockets(&self, _name: &str, _volume: &str) -> Result<(), String> {
         Ok(())
     }
 

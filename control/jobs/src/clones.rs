@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
-use unibody_client::Target;
+use unibody_client::api::NewVolume;
 use unibody_client::snapshots::Kind;
+use unibody_client::{Serving, Target};
 use unibody_state::is_name;
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use crate::caller::Caller;
-use crate::host::spec_of;
+use crate::host::without_inserted;
 use crate::snapshot_reader::doubt;
 
 /// Most names that one command makes.
@@ -36,9 +37,9 @@ impl Clones {
         volume(target, self, caller)
     }
 
-    /// The same for a VM. The clones are not started.
-    pub fn of_vm(&self, target: &Target, caller: &Caller) -> Result<Vec<String>> {
-        vm(target, self, caller)
+    /// The same for a VM. The clones are not started. With `new_tpm` each gets a blank TPM in place of a copy.
+    pub fn of_vm(&self, new_tpm: bool, target: &Target, caller: &Caller) -> Result<Vec<String>> {
+        vm(target, self, new_tpm, caller)
     }
 }
 
@@ -160,6 +161,7 @@ pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
     let mut spec = VmSpec {
         name: name.to_owned(),
         serial_log: None,
+        protected: false,
         publish: Vec::new(),
         ..original.clone()
     };
@@ -190,9 +192,12 @@ pub(crate) fn has_unique_parts(spec: &VmSpec) -> bool {
             .any(|nic| nic.network.is_none() || !nic.addresses.is_empty())
 }
 
-fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
+fn vm(target: &Target, args: &Clones, new_tpm: bool, caller: &Caller) -> Result<Vec<String>> {
     let client = target.cluster()?;
-    let (original, status) = (&spec_of(&client.vm(&args.name)?.definition)?, client.status()?);
+    let (original, status) = (
+        &without_inserted(&client.vm(&args.name)?.definition, target)?,
+        client.status()?,
+    );
     let specs = expand(&args.clones)?
         .iter()
         .map(|name| renamed(original, name))
@@ -242,7 +247,7 @@ fn vm(target: &Target, args: &Clones, caller: &Caller) -> Result<Vec<String>> {
         let snapshots: BTreeMap<_, _> = found.volumes.iter().map(|volume| (volume, snapshot)).collect();
         for (n, batch) in specs.chunks(BATCH).enumerate() {
             caller.check()?;
-            make_vms(target, original, batch, &snapshots)?;
+            make_vms(target, original, batch, &snapshots, new_tpm)?;
             caller.progress("clone", (n * BATCH + batch.len()) as u64, specs.len() as u64);
         }
         Ok(())
@@ -259,15 +264,32 @@ fn make_vms(
     original: &VmSpec,
     specs: &[VmSpec],
     snapshots: &BTreeMap<&String, &str>,
+    new_tpm: bool,
 ) -> Result<()> {
-    let mut defined = 0;
+    let (mut defined, mut blank) = (0, BTreeSet::new());
     let mut make = || {
         for (n, volume) in original.volume_names().enumerate() {
             let names = specs
                 .iter()
                 .filter_map(|spec| spec.volume_names().nth(n).cloned())
                 .collect();
-            target.clone_volume(volume, names, snapshots.get(volume).copied(), None)?;
+            if !new_tpm || original.boot.tpm.as_ref() != Some(volume) {
+                target.clone_volume(volume, names, snapshots.get(volume).copied(), None)?;
+                continue;
+            }
+            let like = target
+                .volume(volume)?
+                .with_context(|| format!("volume {volume} was deleted"))?;
+            for name in names {
+                target.create_volume(
+                    &NewVolume {
+                        stripe_width: Some(1),
+                        ..NewVolume::new(&name, like.size, like.mirror)
+                    },
+                    &Serving::default(),
+                )?;
+                blank.insert(name);
+            }
         }
         for spec in specs {
             target.cluster()?.define_new_vm(&spec.name, spec.to_toml()?)?;
@@ -282,7 +304,9 @@ fn make_vms(
     );
     for volume in target.volumes().unwrap_or_default() {
         let base = volume.past.as_ref().and_then(|past| past.base.as_ref());
-        if left.contains(&volume.name) && base.is_some_and(|base| originals.contains(base)) {
+        if left.contains(&volume.name)
+            && base.map_or(blank.contains(&volume.name), |base| originals.contains(base))
+        {
             target.delete_when_unused(&volume.name, false).ok();
         }
     }

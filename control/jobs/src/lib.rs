@@ -4,7 +4,7 @@
 //! gets its [`Event`]s and can cancel it. No job prints or handles signals. A job that reads or writes volumes must run on the
 //! machine of its node.
 //!
-//! * jobs: `volumes`, `clones`, `image`, `backup`, `vm`, `drill`, `upgrade`
+//! * jobs: `volumes`, `clones`, `image`, `backup`, `guest_files`, `vm`, `drill`, `upgrade`
 //! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `space`, `snapshot_reader`, `load`
 //! * `host`: runs the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
 
@@ -13,6 +13,7 @@ pub mod backup;
 mod caller;
 pub mod clones;
 pub mod drill;
+pub mod guest_files;
 pub mod host;
 pub mod image;
 pub mod load;

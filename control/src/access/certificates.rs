@@ -228,9 +228,28 @@ pub(crate) fn choose<'a>(
         .or(access.web.as_ref().map(|web| &web.nodes))
 }
 
-/// Checks the key, the names and the dates of an admin's certificate.
+/// Checks the key, the names and the dates of an admin's certificate. This may block.
 pub(crate) fn check(new: NewCertificate, now: u64) -> Result<Certified, String> {
-    let chain = tls::certified_key(&new.chain, &new.key.0)?.cert;
+    let (mut files, passphrase) = (
+        super::pem::Contents::default(),
+        new.passphrase.unwrap_or_default().0,
+    );
+    files
+        .add(&new.chain, &passphrase)
+        .map_err(|why| format!("the certificate can not be read: {why}"))?;
+    files
+        .add(&new.key.0, &passphrase)
+        .map_err(|why| format!("the key can not be read: {why}"))?;
+    let key = files
+        .key
+        .clone()
+        .ok_or("there is no private key: give its file too")?;
+    // Viewers can read this, so it has nothing but the certificates.
+    let pem = (0..files.certificates.len())
+        .map(|first| files.chain(first))
+        .min_by_key(|chain| tls::certified_key(chain, &key).is_err());
+    let pem = pem.ok_or("there is only a key: give the file of the certificate too")?;
+    let chain = tls::certified_key(&pem, &key)?.cert;
     let (_, first) = x509_parser::parse_x509_certificate(&chain[0])
         .map_err(|error| format!("the certificate can not be read: {error}"))?;
     let (from, to) = (first.validity().not_before, first.validity().not_after);
@@ -260,16 +279,9 @@ pub(crate) fn check(new: NewCertificate, now: u64) -> Result<Certified, String> 
                 .into(),
         );
     }
-    // Viewers can read the chain, and its file may have had the key too.
-    let pem = |der: &CertificateDer<'_>| {
-        format!(
-            "-----BEGIN CERTIFICATE-----\n{}-----END CERTIFICATE-----\n",
-            data_encoding::BASE64_MIME.encode(der).replace('\r', "")
-        )
-    };
     Ok(Certified {
-        chain: chain.iter().map(pem).collect(),
-        key: new.key,
+        chain: pem,
+        key: Secret(key),
         names,
         until: to.timestamp().cast_unsigned(),
     })

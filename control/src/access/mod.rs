@@ -7,6 +7,7 @@
 pub(crate) mod certificates;
 mod credentials;
 pub(crate) mod passwords;
+pub(crate) mod pem;
 pub(crate) mod throttle;
 
 pub(crate) use credentials::{Credential, Identity, Keys, SESSION_SECONDS, digest, is_digest};

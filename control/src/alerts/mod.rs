@@ -4,6 +4,7 @@
 //! * `plan`: which receiver gets which message, and when
 //! * `send`: delivers one, by `curl`
 
+mod bodies;
 pub(crate) mod conditions;
 pub(crate) mod plan;
 pub(crate) mod send;

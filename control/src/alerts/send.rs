@@ -1,47 +1,57 @@
 //! Delivers a message by `curl`, which speaks SMTP too.
 //!
-//! Secrets reach it on its standard input. TLS is verified, a password is never sent without it, and no redirect is followed.
+//! Secrets reach it on its standard input. A password is never sent without verified TLS, and no redirect is followed.
 
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::process::Stdio;
 
-use data_encoding::{BASE64_MIME, HEXLOWER};
+use data_encoding::HEXLOWER;
 use ring::hmac;
 use rustix::fs::{MemfdFlags, memfd_create};
-use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use unibody_client::url::curl_option;
-use unibody_state::{Channel, Mail};
+use unibody_state::{Channel, Mail, MailTls};
 
+use super::bodies::{json, letter};
 use super::plan::Message;
 
 /// Time for a delivery.
 const TIMEOUT_SECONDS: &str = "20";
-/// Longest subject of a mail, and longest error, in characters.
+/// Longest error, in characters.
 const LINE_MAX: usize = 200;
 
-fn letter(mail: &Mail, message: &Message, now: u64) -> String {
-    let subject: String = message
-        .subject
-        .chars()
-        .map(|c| if c == ' ' || c.is_ascii_graphic() { c } else { '?' })
-        .take(LINE_MAX)
-        .collect();
-    let date = chrono::DateTime::from_timestamp(now.cast_signed(), 0)
-        .unwrap_or_default()
-        .to_rfc2822();
-    let (from, to, body) = (
-        &mail.from,
-        &mail.to,
-        BASE64_MIME.encode(message.text.replace('\n', "\r\n").as_bytes()),
-    );
-    format!(
-        "From: Unibody <{from}>\r\nTo: <{to}>\r\nSubject: [Unibody] {subject}\r\nDate: {date}\r\nMessage-ID: <{:x}.{from}>\r\n\
-         Auto-Submitted: auto-generated\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\
-         Content-Transfer-Encoding: base64\r\n\r\n{body}",
-        crate::random::random()
-    )
+fn security(mail: &Mail) -> String {
+    let host = mail
+        .server
+        .parse::<axum::http::Uri>()
+        .ok()
+        .and_then(|url| url.host().map(str::to_owned));
+    // Nobody is between a node and its own relay, whose certificate is usually self-signed.
+    let is_local = host.is_some_and(|host| {
+        host == "localhost"
+            || host
+                .trim_matches(['[', ']'])
+                .parse()
+                .is_ok_and(|address: std::net::IpAddr| address.is_loopback())
+    });
+    match (
+        mail.user.as_ref().zip(mail.password.as_ref()),
+        mail.tls.or(is_local.then_some(MailTls::Unverified)),
+    ) {
+        (Some((user, password)), _) => curl_option("user", &format!("{user}:{}", password.0)) + "ssl-reqd\n",
+        _ if mail.certificate.is_some() => "ssl-reqd\n".into(),
+        (_, None) => "ssl\n".into(),
+        (_, Some(MailTls::Unverified)) => "ssl\ninsecure\n".into(),
+        (_, Some(MailTls::Off)) => String::new(),
+    }
+}
+
+/// A file and its path. A file in memory works when the system's disk is full, which is when an alert is needed.
+fn memory_file() -> io::Result<(std::fs::File, String)> {
+    let file = memfd_create("alert", MemfdFlags::CLOEXEC)?;
+    let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+    Ok((file.into(), path))
 }
 
 /// The configuration of `curl`, and the body that it reads from `file`.
@@ -52,24 +62,22 @@ fn request(channel: &Channel, message: &Message, file: &str, now: u64) -> (Strin
             // The path is the name with which curl greets. Without one it would take that of the file.
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             let url = format!("{}/{host}", mail.server.trim_end_matches('/'));
-            let login = mail.user.as_ref().zip(mail.password.as_ref());
-            let security = login.map_or("ssl\n".into(), |(user, password)| {
-                curl_option("user", &format!("{user}:{}", password.0)) + "ssl-reqd\n"
-            });
             (
                 [
                     curl_option("url", &url),
                     curl_option("mail-from", &mail.from),
                     curl_option("mail-rcpt", &mail.to),
                     curl_option("upload-file", file),
-                    security,
+                    security(mail),
+                    // For the replies of the server.
+                    "verbose\n".into(),
                 ]
                 .concat(),
                 letter(mail, message, now),
             )
         }
         Channel::Webhook(hook) => {
-            let body = json!({ "subject": message.subject, "text": message.text, "time": now, "open": message.open, "ended": message.ended }).to_string();
+            let body = json(hook, message, now).to_string();
             let mut lines = vec![
                 curl_option("url", &hook.url.0),
                 curl_option("data-binary", &format!("@{file}")),
@@ -91,14 +99,16 @@ fn request(channel: &Channel, message: &Message, file: &str, now: u64) -> (Strin
 }
 
 async fn curl(channel: &Channel, message: &Message, now: u64) -> io::Result<std::process::Output> {
-    // A file in memory works when the system's disk is full, which is when an alert is needed.
-    let mut file = std::fs::File::from(memfd_create("alert", MemfdFlags::CLOEXEC)?);
-    let (configuration, body) = request(
-        channel,
-        message,
-        &format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()),
-        now,
-    );
+    let ((mut file, path), (mut trusted, trusted_path)) = (memory_file()?, memory_file()?);
+    let (mut configuration, body) = request(channel, message, &path, now);
+    if let Channel::Mail(Mail {
+        certificate: Some(pem),
+        ..
+    }) = channel
+    {
+        trusted.write_all(pem.as_bytes())?;
+        configuration += &curl_option("cacert", &trusted_path);
+    }
     file.write_all(body.as_bytes())?;
     let mut command = tokio::process::Command::new("curl");
     command.args([
@@ -138,12 +148,24 @@ pub(crate) async fn deliver(channel: &Channel, message: &Message, now: u64) -> R
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
+    let line = |text: &str| String::from_iter(text.chars().filter(|c| !c.is_control()).take(LINE_MAX));
     match said
         .lines()
         .find_map(|line| line.strip_prefix("curl: (")?.split_once(") "))
     {
         _ if output.status.success() && code.starts_with('2') => Ok(()),
-        Some((_, why)) => Err(why.chars().filter(|c| !c.is_control()).take(LINE_MAX).collect()),
+        Some(("60", why)) if matches!(channel, Channel::Mail(_)) => {
+            Err(line(why) + ": give the server's certificate, or accept any")
+        }
+        Some((_, why)) => {
+            let refusal = said
+                .lines()
+                .filter_map(|line| line.strip_prefix("< "))
+                .rfind(|reply| reply.starts_with(['4', '5']));
+            Err(line(&refusal.map_or(why.to_owned(), |reply| {
+                format!("{why}; the server says: {reply}")
+            })))
+        }
         None => Err(format!("the server has answered with the status {code}")),
     }
 }

@@ -216,7 +216,7 @@ async fn check(api: Api, request: Request) -> Result<Request, Failure> {
         .extensions
         .get::<Identity>()
         .map_or(PUBLIC_BODY_MAX, |_| BODY_MAX);
-    let body = if route == roles::UPLOAD {
+    let body = if roles::UPLOADS.contains(&route) {
         body
     } else {
         read_body(body, most, BODY_TIMEOUT).await?.into()
@@ -236,7 +236,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     let who = extensions.get::<Identity>();
     let is_upload = extensions
         .get::<MatchedPath>()
-        .is_some_and(|route| route.as_str() == roles::UPLOAD);
+        .is_some_and(|route| roles::UPLOADS.contains(&route.as_str()));
     let person = who.filter(|who| {
         matches!(
             who.credential,

@@ -14,7 +14,7 @@ use super::{Api, Done, Reply};
 use crate::alerts::plan::Message;
 use crate::cluster::handle::status;
 use crate::duties::alerts::send;
-use crate::failure::{conflict, name_of};
+use crate::failure::{bad_request, conflict, name_of};
 use crate::stream::PASSED_ON;
 
 /// What is wrong, the worst first.
@@ -89,8 +89,25 @@ pub(super) async fn acknowledge(
 pub(super) async fn set_receiver(
     State(api): State<Api>,
     Path(name): Path<String>,
-    JsonBody(channel): JsonBody<Channel>,
+    JsonBody(mut channel): JsonBody<Channel>,
 ) -> Done {
+    if let Channel::Mail(mail) = &mut channel
+        && let Some(file) = mail.certificate.take()
+    {
+        let read = move || {
+            let mut contents = crate::access::pem::Contents::default();
+            contents.add(&file, "").map(|()| contents.chain(0))
+        };
+        let chain = tokio::task::spawn_blocking(read)
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(bad_request)?;
+        mail.certificate = Some(
+            Some(chain)
+                .filter(|chain| !chain.is_empty())
+                .ok_or_else(|| bad_request("the file has no certificate"))?,
+        );
+    }
     api.propose_no_content(Command::Alerts(AlertCommand::Set(name, channel)))
         .await
 }

@@ -47,7 +47,10 @@ pub(super) async fn list_certificates(State(api): State<Api>) -> Json<Certificat
 /// Installs one's own certificate on all nodes.
 #[utoipa::path(put, path = "/v1/certificate", request_body = NewCertificate, responses((status = 204)))]
 pub(super) async fn set_certificate(State(api): State<Api>, JsonBody(new): JsonBody<NewCertificate>) -> Done {
-    let own = certificates::check(new, now()).map_err(bad_request)?;
+    let own = tokio::task::spawn_blocking(|| certificates::check(new, now())).await;
+    let own = own
+        .unwrap_or_else(|error| Err(error.to_string()))
+        .map_err(bad_request)?;
     api.propose_no_content(Command::Access(AccessCommand::Own(Some(own))))
         .await
 }

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use unibody_client::api::{ErrorCode, GivenUp};
 use unibody_client::layout::DiskClass;
 use unibody_client::local_request::LocalRequest;
@@ -17,6 +17,7 @@ use unibody_client::status::DiskStatus;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{AbsentDisk, Command, Disk, FORMAT_WITH_STAMPS, NodeId, State as Control, parts};
 
+use super::events::Wording;
 use super::extract::{JsonBody, Path};
 use super::{Api, Done, Reply};
 use crate::cluster::handle::ask::Reported;
@@ -26,6 +27,9 @@ use crate::cluster::older_copies;
 use crate::disks::last_copies;
 use crate::failure::{Failure, bad_request, conflict};
 use crate::volumes::salvage::why_needed;
+
+/// A device that hangs must not hold up its removal.
+const SERIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Sets the class of a disk. The data of volumes that name another class moves away.
 #[utoipa::path(post, path = "/v1/disks/{disk}/class", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), request_body = DiskClass, responses((status = 204)))]
@@ -46,8 +50,20 @@ pub(super) async fn set_disk_class(
 /// Removes a disk for good: its replicas move to other disks, then the cluster forgets it. Refused if the only copies
 /// that can be read would be lost.
 #[utoipa::path(delete, path = "/v1/disks/{disk}", params(("disk" = String, Path, description = "its identity, or its name if no other node has one of that name")), responses((status = 204)))]
-pub(super) async fn remove_disk(State(api): State<Api>, Path(name): Path<String>) -> Done {
-    let found = match KnownDisk::by_name(&api, &name).await? {
+pub(super) async fn remove_disk(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<(StatusCode, Option<Extension<Wording>>, ()), Failure> {
+    let named = KnownDisk::by_name(&api, &name).await?;
+    let wording = match &named {
+        Named::Known(found) => found.wording(&api).await,
+        Named::LeftOver(..) => None,
+    };
+    Ok((remove(&api, named, name).await?, wording, ()))
+}
+
+async fn remove(api: &Api, named: Named, name: String) -> Done {
+    let found = match named {
         Named::Known(found) => found,
         // The cluster has forgotten the disk, but its node still lists it.
         Named::LeftOver(node, disk) => {
@@ -175,6 +191,36 @@ struct KnownDisk {
 }
 
 impl KnownDisk {
+    /// Names the disk in the event of a request. The cluster forgets it just when somebody has to find it in its machine.
+    async fn wording(&self, api: &Api) -> Option<Extension<Wording>> {
+        let (uuid, node) = (self.disk.to_string(), self.state.disks.get(&self.disk)?.node);
+        let path = &self
+            .reported
+            .get(&node)?
+            .disks
+            .iter()
+            .find(|disk| disk.uuid == uuid)?
+            .name;
+        let listed = super::devices::devices(State(api.clone()), Path(node.to_string()), Default::default());
+        let listed = tokio::time::timeout(SERIAL_TIMEOUT, listed)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_default()
+            .0;
+        let serial = listed
+            .into_iter()
+            .find(|device| device.disk.as_ref() == Some(&uuid))
+            .and_then(|device| device.serial);
+        let serial = serial
+            .map(|serial| format!(", with the serial number {serial}"))
+            .unwrap_or_default();
+        Some(Extension(Wording(format!(
+            "remove disk {uuid}: {path} in {}{serial}",
+            crate::failure::name_of(&self.state, node)
+        ))))
+    }
+
     /// Finds a disk by its identity, or by its name if only one node has a disk of that name.
     async fn by_name(api: &Api, name: &str) -> Result<Named, Failure> {
         let (view, _) = api.view().await;

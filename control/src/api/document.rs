@@ -12,7 +12,9 @@ use unibody_dataplane::ids::BLOCK;
 use unibody_state::{ALERT_DELAYS, MIRROR_MAX, MTUS, NAME_BYTES_MAX, VLANS, VM_TIMEOUTS, VOLUME_BYTES_MAX};
 use utoipa::Number;
 use utoipa::openapi::path::Operation;
-use utoipa::openapi::schema::{AdditionalProperties, Object, OneOfBuilder, Schema, Type};
+use utoipa::openapi::schema::{
+    AdditionalProperties, KnownFormat, Object, OneOfBuilder, Schema, SchemaFormat, Type,
+};
 use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, ResponseBuilder};
 
 use super::roles::{Need, Roles};
@@ -25,6 +27,8 @@ pub(super) fn complete(document: &mut OpenApi, roles: &Roles) {
         add_limits,
         allow_nulls,
         close_variants,
+        describe_bytes,
+        suit_generators,
         add_failures,
     ] {
         step(document);
@@ -47,7 +51,7 @@ fn rename_tags(document: &mut OpenApi) {
     {
         let released = match tag.as_str() {
             "status" | "watch" => "show",
-            "volumes" | "vms" | "nodes" => "act",
+            "volumes" | "vms" | "vm_spec" | "nodes" => "act",
             "vm_process" => "machine",
             _ => continue,
         };
@@ -68,6 +72,41 @@ pub(super) fn operations(document: &mut OpenApi) -> impl Iterator<Item = (Method
             .zip([&mut item.get, &mut item.put, &mut item.post, &mut item.delete])
             .filter_map(|(method, request)| Some((method, path.as_str(), request.as_mut()?)))
     })
+}
+
+/// Avoids two forms for which openapi-python-client leaves a route or a type out: an object as a default, and an unnamed object
+/// within a variant.
+fn suit_generators(document: &mut OpenApi) {
+    let mut named = BTreeMap::new();
+    for (name, schema) in schemas(document) {
+        match schema {
+            RefOr::T(Schema::Object(object)) => {
+                for property in object.properties.values_mut() {
+                    if let RefOr::T(Schema::OneOf(property)) = property {
+                        property.default.take_if(|default| default.is_object());
+                    }
+                }
+            }
+            RefOr::T(Schema::OneOf(variants)) => {
+                for variant in &mut variants.items {
+                    let RefOr::T(Schema::Object(variant)) = variant else {
+                        continue;
+                    };
+                    for (key, inner) in &mut variant.properties {
+                        if matches!(inner, RefOr::T(Schema::Object(inner)) if !inner.properties.is_empty()) {
+                            let name = format!("{name}_{key}");
+                            named.insert(
+                                name.clone(),
+                                std::mem::replace(inner, Ref::from_schema_name(name).into()),
+                            );
+                        }
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    schemas(document).extend(named);
 }
 
 /// Declares how a request carries the API token.
@@ -223,6 +262,26 @@ fn merge(schema: &Schema, schemas: &BTreeMap<String, RefOr<Schema>>) -> Object {
             merged
         }
         _ => panic!("the schema of a request is not an object"),
+    }
+}
+
+/// Gives a schema to each body of raw bytes. Generators of clients leave out a body without one.
+fn describe_bytes(document: &mut OpenApi) {
+    let mut bytes = Object::with_type(Type::String);
+    bytes.format = Some(SchemaFormat::KnownFormat(KnownFormat::Binary));
+    for (.., request) in operations(document) {
+        let answer = match request.responses.responses.get_mut("200") {
+            Some(RefOr::T(answer)) => answer.content.get_mut("application/octet-stream"),
+            _ => None,
+        };
+        let body = request
+            .request_body
+            .as_mut()
+            .and_then(|body| body.content.get_mut("application/octet-stream"));
+        answer
+            .into_iter()
+            .chain(body)
+            .for_each(|content| content.schema = Some(bytes.clone().into()));
     }
 }
 

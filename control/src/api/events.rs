@@ -17,7 +17,7 @@ use unibody_client::api::EventRecord;
 use unibody_client::local_request::LocalRequest;
 use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS};
 
-use super::roles::UPLOAD;
+use super::roles::UPLOADS;
 use super::{Api, Reply};
 use crate::access::{Credential, Identity, digest, is_digest};
 use crate::cluster::handle::propose::check_format;
@@ -32,11 +32,12 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node records so many requests of one user that their role forbids, in so many minutes.
 const REFUSALS: (u32, u64) = (10, 10);
 /// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
-const RECORDED_KEYS: [&str; 16] = [
+const RECORDED_KEYS: [&str; 17] = [
     "command",
     "name",
     "node",
     "volume",
+    "image",
     "disk",
     "spec",
     "size",
@@ -97,7 +98,7 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Reply<Vec<EventR
 }
 
 /// In an answer: what the request has asked for, if its path does not say that.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Wording(pub(super) String);
 
 /// A request in progress. It is recorded when it is dropped, so also if the client disconnects before the answer.
@@ -189,8 +190,8 @@ async fn reserve(api: &Api, who: &Identity) -> bool {
 fn matters(who: &Identity, method: &Method, route: &str, headers: &HeaderMap) -> bool {
     match route {
         _ if matches!(who.credential, Credential::Task(_)) => false,
-        UPLOAD => false,
-        "/v1/backups/repositories/{name}" => true,
+        _ if UPLOADS.contains(&route) => false,
+        "/v1/backups/repositories/{name}" | "/v1/files/content" => true,
         "/v1/vms/{name}/console"
         | "/v1/vms/{name}/vnc"
         | "/v1/vms/{name}/port/{port}"
@@ -359,7 +360,10 @@ fn wording(method: &str, path: &str) -> String {
         (_, ["snapshots", kind, name, snapshot, "restore"]) => {
             format!("restore {} to {snapshot}", subject(kind, name))
         }
-        ("PUT", ["vms", name]) => format!("define VM {name}"),
+        (_, ["files", ..]) => "download a file of a guest".into(),
+        (_, ["vms", name, "insert"]) => format!("insert an image into VM {name}"),
+        (_, ["vms", name, "restoring"]) => format!("restore a backup over VM {name}"),
+        ("PUT", ["vms", name] | ["vms", name, "spec"]) => format!("define VM {name}"),
         ("DELETE", ["vms", name, "move"]) => format!("cancel the move of VM {name}"),
         (_, ["vms", name, "volumes"]) => format!("add a volume to VM {name}"),
         (_, ["vms", name, "volumes", "remove"]) => format!("remove a volume from VM {name}"),

@@ -26,7 +26,9 @@ mod document;
 mod drills;
 mod events;
 mod extract;
+mod files;
 mod history;
+mod kinds;
 mod live;
 mod metric_names;
 mod metrics;
@@ -54,6 +56,7 @@ pub(crate) mod tests;
 mod usage;
 mod users;
 mod vm_process;
+mod vm_spec;
 mod vms;
 mod volumes;
 mod watch;
@@ -99,6 +102,7 @@ struct Clients {
     /// The requests that are in progress, and become events.
     unrecorded: AtomicUsize,
     sampler: live::Sampler,
+    browsers: crate::duties::tasks::browsers::Browsers,
 }
 
 impl std::ops::Deref for Api {
@@ -204,6 +208,8 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::access::Rotation>(bytes);
     body::<unibody_client::replicas::LimitChange>(bytes);
     body::<unibody_client::salvage::SalvageRequest>(bytes);
+    body::<unibody_client::vms::Insertion>(bytes);
+    body::<unibody_vmm_adapter::VmSpec>(bytes);
     body::<unibody_state::ShutdownOrder>(bytes);
     body::<unibody_state::StandbyCommand>(bytes);
     body::<LocalRequest>(bytes);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use unibody_state::Role;
 
-/// The route whose handler reads the body itself.
-pub(super) const UPLOAD: &str = "/v1/tasks/{name}/data";
+/// The routes whose handlers read their own long bodies.
+pub(super) const UPLOADS: [&str; 2] = ["/v1/tasks/{name}/data", "/v1/imports/preview"];
 
 /// Who may use a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

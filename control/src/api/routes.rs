@@ -15,11 +15,12 @@ use utoipa::OpenApi;
 
 use super::document::{complete, operations};
 use super::roles::{Need, Roles};
-use super::tasks::{self, data};
+use super::tasks::{self, data, preview};
 use super::{
-    Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, history,
-    live, metrics, moves, networks, nodes, page, recovery, relay, replicas, rotation, salvage, sessions,
-    settings, snapshots, standbys, status, usage, users, vm_process, vms, volumes, watch,
+    Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, files,
+    history, kinds, live, metrics, moves, networks, nodes, page, recovery, relay, replicas, rotation,
+    salvage, sessions, settings, snapshots, standbys, status, usage, users, vm_process, vm_spec, vms,
+    volumes, watch,
 };
 
 /// The name of a handler, who may use it, and how it is routed.
@@ -55,6 +56,8 @@ routes! {
         recovery::shutdown, replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
         settings::default_code, settings::settings, snapshots::list_snapshots, status::status,
         tasks::list_tasks, tasks::task, usage::usage, users::operator_rights, vm_process::vm, watch::watch,
+        kinds::get_disk, kinds::get_network, kinds::get_node, kinds::get_receiver, kinds::get_volume,
+        kinds::list_disks, kinds::list_nodes, kinds::list_standbys, kinds::list_vms, kinds::list_volumes,
     ],
     Need::Fresh(Viewer) => [
         sessions::change_password, sessions::remove_totp, sessions::set_totp,
@@ -67,11 +70,13 @@ routes! {
         snapshots::restore_snapshot, snapshots::set_schedule, snapshots::take_snapshot, tasks::cancel_task,
         tasks::submit_task, vm_process::add_volume, vm_process::kill_vm, vm_process::pause_vm,
         vm_process::reboot_vm, vm_process::remove_volume, vm_process::resume_vm, vm_process::swap_vm,
-        vms::define_vm, vms::delete_vm, vms::limit_vm, vms::start_vm, vms::stop_vm, volumes::create_volume,
-        volumes::delete_volume, volumes::resize_volume,
+        vm_spec::define_vm, vms::delete_vm, vms::limit_vm, vms::start_vm, vms::stop_vm, volumes::create_volume,
+        volumes::delete_volume, volumes::resize_volume, files::list_files, files::read_file,
+        preview::preview_import, vm_process::insert_image, vm_spec::get_vm_spec, vm_spec::set_vm_spec,
+        vms::rename_vm,
     ],
     Need::RoleOrTask(Admin) => [
-        backups::repository_secrets, volumes::attach_volume,
+        backups::repository_secrets, volumes::attach_volume, vms::mark_restore,
     ],
     Need::Role(Admin) => [
         activity::activity, alerts::acknowledge, alerts::remove_receiver, alerts::set_alert_delay,
@@ -84,7 +89,7 @@ routes! {
         networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, nodes::remove_node,
         nodes::set_memory, salvage::salvage_volume, settings::set_default_code, settings::set_settings,
         recovery::resume, recovery::shut_down, standbys::change_standby, standbys::standby,
-        users::list_tokens, users::list_users, users::set_operator_rights,
+        users::list_tokens, users::list_users, users::set_operator_rights, kinds::get_token, kinds::get_user,
     ],
     Need::Fresh(Admin) => [
         certificates::remove_certificate, certificates::renew_authority, certificates::set_certificate,

@@ -10,16 +10,20 @@ use axum::{Extension, Json};
 use serde_json::Value;
 use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
+use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_host::{VmAct, VmChange, VmVolume, not_served};
-use unibody_state::{Command, DefinitionDigest, Refused, Role, VmSpec};
+use unibody_client::vms::{Inserted, Insertion};
+use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::vms::{check_names, check_seconds, extend_schedule, stop};
 use super::{Api, Done, Reply};
 use crate::access::Identity;
+use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::status;
 use crate::cluster::handle::volumes::attach;
 use crate::failure::{Failure, bad_request, conflict, name_of, unavailable};
+use crate::volumes::snapshots::perform;
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
 const AMEND_ATTEMPTS_MAX: u32 = 50;
@@ -29,6 +33,8 @@ const MOVES_MAX: u32 = 5;
 const UNDO_SECONDS: u64 = 10;
 /// Seconds that a guest has to shut down for a reboot, unless the request names them.
 const REBOOT_SECONDS: u64 = 60;
+/// The clone of an image that no VM has is deleted when it is so many seconds old.
+const MEDIUM_SECONDS: u32 = 60;
 /// Attempts to add a volume that its node is attaching again, and the pause between them.
 const SERVED_ATTEMPTS: u32 = 100;
 const SERVED_PAUSE: Duration = Duration::from_millis(200);
@@ -70,16 +76,16 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
         let Some(node) = vm.node else {
             return Ok(());
         };
-        if let VmAct::AddVolume(volume) = what {
-            attach(api, &volume.volume, Some(&node.to_string())).await?;
+        if let Some(volume) = what.new_volume() {
+            attach(api, volume, Some(&node.to_string())).await?;
         }
         let epoch = vm.epoch;
         let ask = || api.ask(&view.state, node, request(name, what.clone()));
         let mut applied = ask().await;
         // To serve a volume read-only, the node attaches it again.
         for _ in 0..SERVED_ATTEMPTS {
-            match (what, &applied) {
-                (VmAct::AddVolume(add), Err(why)) if why.error.contains(&not_served(&add.volume)) => {
+            match (what.new_volume(), &applied) {
+                (Some(volume), Err(why)) if why.error.contains(&not_served(volume)) => {
                     tokio::time::sleep(SERVED_PAUSE).await;
                     applied = ask().await;
                 }
@@ -329,6 +335,78 @@ async fn add_to_vm(api: Api, name: String, volume: VmVolume) -> Done {
             "VM {name} will have volume {volume} after its next start, and may already have it: check `unibody vm status {name}`"
         ))),
     }
+}
+
+/// Puts an image into a CD-ROM drive of a VM, at once if it runs and has a drive. To eject it, remove its volume from the VM.
+#[utoipa::path(post, path = "/v1/vms/{name}/insert", params(("name" = String, Path)), request_body = Insertion, responses((status = 200, body = Inserted)))]
+pub(super) async fn insert_image(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(Insertion { image, add }): JsonBody<Insertion>,
+) -> Reply<Inserted> {
+    let (view, _) = api.upgraded_view().await;
+    check_format(&view.state, FORMAT_WITH_GUESTS)?;
+    let volume = format!("{image:.54}.cd-{:06x}", crate::raft::random() as u32 >> 8);
+    let (change, definition) = (
+        VmChange::Insert(volume.clone(), add),
+        &view.state.vm(&name)?.spec.definition,
+    );
+    if !view
+        .state
+        .volumes
+        .get(&image)
+        .is_some_and(|volume| volume.past.image)
+    {
+        return Err(Failure(
+            StatusCode::NOT_FOUND,
+            format!("there is no image {image}: import the ISO with `unibody image create`").into(),
+        ));
+    }
+    let kept = api.host.amend(definition, &change).map_err(conflict)?.0.volumes;
+    let action = Action::Clone(NewClones {
+        names: vec![volume.clone()],
+        snapshot: None,
+        seconds: Some(MEDIUM_SECONDS),
+    });
+    let clone = SnapshotRequest {
+        kind: Kind::Volume,
+        name: image,
+        action,
+    };
+    drop(api.perform(move |site| perform(site, &clone)).await?);
+    for old in &view.state.vm(&name)?.spec.volumes {
+        if !kept.contains(old) {
+            eject(&api, &name, old).await?;
+        }
+    }
+    amend(&api, &name, &change).await?;
+    let applied = apply_to_process(
+        &api,
+        &name,
+        &VmAct::Insert {
+            volume: volume.clone(),
+        },
+    )
+    .await;
+    applied.map_err(|failure| {
+        failure.with_consequence(&format!("VM {name} gets the image at its next start"))
+    })?;
+    let pending = process(&api, &name).await?["cdroms"]
+        .as_array()
+        .is_some_and(|all| all.iter().all(|one| *one != volume));
+    Ok(Json(Inserted { volume, pending }))
+}
+
+pub(super) async fn eject(api: &Api, name: &str, volume: &str) -> Result<(), Failure> {
+    apply_to_process(
+        api,
+        name,
+        &VmAct::RemoveVolume {
+            volume: volume.into(),
+            seconds: 0,
+        },
+    )
+    .await
 }
 
 /// Whether the process of a VM has a volume.

@@ -1,15 +1,16 @@
 //! Defines, starts, stops and deletes VMs. Each of these only changes the control state; the VM's node then acts on it.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
-use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmNeeds};
+use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
+use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{
     Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_FILTERS, FORMAT_WITH_LONG_NAMES,
     FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
-    SnapshotCommand, State as Control, VmLimit, VmOptions, VmSpec,
+    SnapshotCommand, State as Control, VmCommand, VmLimit, VmOptions, VmSpec,
 };
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
@@ -49,6 +50,7 @@ fn options(needs: &VmNeeds) -> Result<VmOptions, Failure> {
     let mut options = VmOptions {
         ha: needs.ha,
         rules: needs.rules.clone(),
+        labels: needs.labels.clone(),
         ..VmOptions::default()
     };
     for nic in &needs.nics {
@@ -134,7 +136,7 @@ pub(super) fn check_rights(
 }
 
 /// The definition that a request may replace.
-fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Replaces, Failure> {
+pub(super) fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Replaces, Failure> {
     let expected = match (&request.replaces, request.only_new) {
         (None, false) => return Ok(Replaces::Any),
         (None, true) => return Ok(Replaces::Nothing),
@@ -154,66 +156,6 @@ fn replaces(state: &Control, name: &str, request: &VmDefinition) -> Result<Repla
         }
         .into()),
     }
-}
-
-/// Defines a VM, or replaces its definition. A running VM gets the new definition at its next start.
-#[utoipa::path(put, path = "/v1/vms/{name}", params(("name" = String, Path)), request_body = VmDefinition, responses((status = 204)))]
-pub(super) async fn define_vm(
-    Making(api): Making,
-    Extension(who): Extension<Identity>,
-    Path(name): Path<String>,
-    JsonBody(request): JsonBody<VmDefinition>,
-) -> Done {
-    let (needs, definition) = api.host.check(&request.definition).map_err(bad_request)?;
-    if needs.name != name {
-        return Err(bad_request(format!(
-            "this is the definition of VM {}, not of VM {name}",
-            needs.name
-        )));
-    }
-    let (view, _) = api.upgraded_view().await;
-    let state = &*view.state;
-    check_names(state, &needs)?;
-    check_rights(&api, state, &who, &needs, &definition)?;
-    let has_own_tap = needs.nics.iter().any(|nic| matches!(nic.link, NicLink::Tap(_)));
-    if has_own_tap && state.vms.get(&name).is_some_and(|vm| vm.limit.network != 0) {
-        return Err(conflict(format!(
-            "the limit on the network cannot apply to a tap that the cluster does not manage: first run `unibody vm limit {name} --network 0`"
-        )));
-    }
-    let replaces = match (replaces(state, &name, &request)?, state.vms.get(&name)) {
-        // The rights were checked against this definition, so no other may be replaced.
-        (Replaces::Any, present) if who.role < Role::Admin => present.map_or(Replaces::Nothing, |vm| {
-            Replaces::Only(DefinitionDigest::of(&vm.spec.definition))
-        }),
-        (asked, _) => asked,
-    };
-    let before = state.vms.get(&name).map(|vm| &vm.spec);
-    let is_taken = |text: &str| {
-        let mut others = state.vms.iter().filter(|(other, _)| **other != name);
-        others.any(|(_, vm)| vm.spec.definition.contains(text))
-    };
-    let definition = (api.host)
-        .identify(
-            definition,
-            before.map(|spec| &*spec.definition),
-            crate::raft::random(),
-            &is_taken,
-        )
-        .map_err(bad_request)?;
-    let mut dropped = before.map(|spec| spec.volumes.clone()).unwrap_or_default();
-    dropped.retain(|volume| !needs.volumes.contains(volume));
-    let volumes = needs.volumes.clone();
-    let done = define(&api, state, (needs, definition), replaces).await?;
-    extend_schedule(&api, state, &name, &volumes).await?;
-    if !dropped.is_empty() {
-        let text = format!(
-            "the new definition of VM {name} lacks volumes that it had; their data stays: {}",
-            dropped.join(", ")
-        );
-        api.cluster.record(EventKind::Vm, &name, text);
-    }
-    Ok(done)
 }
 
 /// Gives the VM's schedule of snapshots to those of `volumes` that it did not have in the state `before`. A volume
@@ -263,7 +205,7 @@ pub(super) async fn extend_schedule(
 }
 
 /// Proposes a definition, by the command that the format of the state has for it.
-async fn define(
+pub(super) async fn define(
     api: &Api,
     state: &Control,
     (needs, definition): (VmNeeds, String),
@@ -400,6 +342,51 @@ pub(super) async fn limit_vm(
     };
     api.propose(Command::LimitVm { name, limit }).await?;
     Ok(Json(limit.into()))
+}
+
+/// Renames a stopped VM. Its volumes and its earlier backups keep their names.
+#[utoipa::path(post, path = "/v1/vms/{name}/rename", params(("name" = String, Path)), request_body = Renaming, responses((status = 204)))]
+pub(super) async fn rename_vm(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(Renaming { to }): JsonBody<Renaming>,
+) -> Done {
+    let (view, _) = api.upgraded_view().await;
+    let before = &view.state.vm(&name)?.spec.definition;
+    let (_, definition) = api
+        .host
+        .amend(before, &VmChange::Rename(to.clone()))
+        .map_err(bad_request)?;
+    api.propose_no_content(Command::Vm(
+        name,
+        VmCommand::Rename {
+            to,
+            of: DefinitionDigest::of(before),
+            definition,
+        },
+    ))
+    .await
+}
+
+/// Begins or ends the time in which a restore writes over the volumes of a stopped VM. It cannot be started meanwhile.
+#[utoipa::path(put, path = "/v1/vms/{name}/restoring", params(("name" = String, Path)), request_body = RestoreStep, responses((status = 204)))]
+pub(super) async fn mark_restore(
+    Making(api): Making,
+    Path(name): Path<String>,
+    JsonBody(RestoreStep {
+        generation,
+        snapshot,
+        volumes,
+    }): JsonBody<RestoreStep>,
+) -> Done {
+    let command = snapshot.map_or(VmCommand::EndRestore(generation), |snapshot| {
+        VmCommand::BeginRestore {
+            snapshot,
+            generation,
+            volumes,
+        }
+    });
+    api.propose_no_content(Command::Vm(name, command)).await
 }
 
 /// Deletes a stopped VM. Its volumes stay.

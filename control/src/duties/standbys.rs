@@ -8,7 +8,7 @@ use unibody_client::standby::{Listed, StandbyWork, wanted};
 use unibody_client::tasks::Work;
 use unibody_state::{STANDBY_ROUND, Standby, State, TaskState, TaskStep};
 
-use super::tasks::{attempt, choose_node, list_backups};
+use super::tasks::{ask, attempt, choose_node};
 use crate::clock::now;
 use crate::cluster::handle::ClusterHandle;
 
@@ -47,9 +47,7 @@ fn is_due(state: &State, name: &str, standby: &Standby, listing: Option<&[Listed
 
 /// Submits the rounds that are due. Returns the new listing.
 async fn poll(handle: &ClusterHandle, repository: &str, known: &[Listed]) -> Option<Vec<Listed>> {
-    let listing = list_backups(handle, "poll-backups", (repository, known))
-        .await
-        .ok();
+    let listing = ask(handle, "poll-backups", (repository, known)).await.ok();
     let mut listing: Option<Vec<Listed>> = listing.and_then(|listing| serde_json::from_value(listing).ok());
     let state = &handle.cluster.view().state;
     let open = state

@@ -81,12 +81,9 @@ pub(super) fn nat(key: Key, nat: &Nat, around: &Surroundings) -> String {
             .map(|from| format!("udp dport {port} @th,96,24 {vni} {from} drop"))
             .join("\n"),
     };
-    let clamp = around.tcp_mtu(nat).map_or_else(String::new, |mtu| {
-        format!(
-            "tcp flags syn tcp option maxseg size > {0} tcp option maxseg size set {0}",
-            mtu - 40
-        )
-    });
+    // Only virtio tells a guest the MTU, and Windows ignores that of DHCP.
+    let mss = around.tcp_mtu(nat).unwrap_or(nat.mtu) - 40;
+    let clamp = format!("tcp flags syn tcp option maxseg size > {mss} tcp option maxseg size set {mss}");
     // Without its device, VXLAN would take another route.
     let leaks = around.inner_port.map_or_else(String::new, |inner| {
         format!("ip daddr 169.254.0.0/16 udp dport {inner} oifname != \"{WIREGUARD}*\" drop")

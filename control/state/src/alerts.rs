@@ -17,6 +17,7 @@ const RECEIVERS_MAX: usize = 32;
 const ACKNOWLEDGED_MAX: usize = 1000;
 /// Limit on each text of a channel, bytes.
 const TEXT_BYTES_MAX: usize = 2048;
+const CERTIFICATE_BYTES_MAX: usize = 32 << 10;
 
 /// Mail by a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -32,6 +33,36 @@ pub struct Mail {
     pub user: Option<String>,
     /// Its password.
     pub password: Option<Secret>,
+    /// Without it, TLS is used if the server offers it, and the certificate is verified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<MailTls>,
+    /// The certificate of the server or of its authority as PEM, if the nodes do not trust that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+}
+
+/// Weaker protection of mail, for a relay without a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum MailTls {
+    /// Any certificate is accepted.
+    Unverified,
+    /// STARTTLS is not used.
+    Off,
+}
+
+/// The body that a webhook expects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum WebhookFormat {
+    /// Unibody's own JSON.
+    Json,
+    /// That with an Adaptive Card, for a workflow of Microsoft Teams.
+    Teams,
+    /// For Slack.
+    Slack,
+    /// For Discord.
+    Discord,
 }
 
 /// A URL that gets a POST with JSON.
@@ -42,6 +73,9 @@ pub struct Webhook {
     pub url: Secret,
     /// The key with which messages are signed.
     pub secret: Option<Secret>,
+    /// Without it, the host of the URL decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<WebhookFormat>,
 }
 
 /// How a receiver is reached.
@@ -113,6 +147,15 @@ pub enum AlertCommand {
 }
 
 impl Channel {
+    /// Whether it has a key of format 23.
+    pub(super) fn has_options(&self) -> bool {
+        match self {
+            Channel::Mail(mail) => mail.tls.is_some() || mail.certificate.is_some(),
+            Channel::Webhook(hook) => hook.format.is_some(),
+            Channel::Heartbeat(_) => false,
+        }
+    }
+
     fn check(&self) -> Result<(), Refused> {
         let refuse = |why: &str| Err(Refused::Invalid(why.into()));
         let is_url = |url: &str, schemes: [&str; 2]| {
@@ -138,12 +181,33 @@ impl Channel {
             Channel::Mail(mail) if mail.user.is_some() != mail.password.is_some() => {
                 return refuse("a login needs both a user and a password");
             }
+            Channel::Mail(mail)
+                if mail.tls.is_some() && (mail.user.is_some() || mail.certificate.is_some()) =>
+            {
+                return refuse(
+                    "a login and a certificate need verified TLS: leave them out, or the choice of TLS",
+                );
+            }
+            Channel::Mail(mail) if mail.tls == Some(MailTls::Off) && mail.server.starts_with("smtps") => {
+                return refuse("smtps:// always uses TLS: write smtp://");
+            }
+            Channel::Mail(mail)
+                if mail
+                    .certificate
+                    .as_ref()
+                    .is_some_and(|pem| pem.len() > CERTIFICATE_BYTES_MAX) =>
+            {
+                return refuse(&format!(
+                    "the certificate has more than {CERTIFICATE_BYTES_MAX} bytes: give only that of the server or its authority"
+                ));
+            }
             Channel::Mail(Mail {
                 server,
                 from,
                 to,
                 user,
                 password,
+                ..
             }) => [server, from, to]
                 .into_iter()
                 .chain(user)
@@ -154,7 +218,7 @@ impl Channel {
             {
                 return refuse("the URL must begin with http:// or https://, and have no spaces");
             }
-            Channel::Webhook(Webhook { url, secret }) => {
+            Channel::Webhook(Webhook { url, secret, .. }) => {
                 secret.iter().chain([url]).map(|text| &text.0).collect()
             }
             Channel::Heartbeat(url) => vec![&url.0],

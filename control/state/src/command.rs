@@ -559,6 +559,8 @@ pub enum Command {
         /// What it may use.
         limit: super::VmLimit,
     },
+    /// Renames the VM with this name, or restores a backup over it. Since format 23.
+    Vm(String, super::VmCommand),
     /// Shuts the cluster down, or resumes it. Since format 22.
     Shutdown(super::ShutdownCommand),
     /// Changes how ledgers are written. Since format 22.

@@ -65,6 +65,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod verification;
+mod vm_identity;
 mod vm_limit;
 mod vm_rules;
 mod vm_spec;
@@ -81,7 +82,9 @@ pub use access::{
     WebCertificates, token_user,
 };
 pub use addresses::{Mac, Subnet};
-pub use alerts::{ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, Receiver, Told, Webhook};
+pub use alerts::{
+    ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, MailTls, Receiver, Told, Webhook, WebhookFormat,
+};
 pub use backups::{
     BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRule, BackupRun,
     BackupSchedule, Backups, Retention, Timing,
@@ -136,6 +139,7 @@ pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
 pub use verification::{Finding, Verification, VerifyCommand};
+pub use vm_identity::{VmCommand, VmLabels};
 pub use vm_limit::VmLimit;
 pub use vm_rules::VmRules;
 pub use vm_spec::{DefineVm, Replaces, VmSpec};
@@ -473,6 +477,7 @@ impl State {
             Command::Keys(command) => self.apply_keys(command),
             Command::SetLimit { name, limit } => self.set_limit(name, *limit),
             Command::SetStrict { name, on } => self.set_strict(name, *on),
+            Command::Vm(name, command) => self.apply_vm(name, command),
             Command::LimitVm { name, limit } => self.limit_vm(name, *limit),
             Command::Shutdown(command) => self.apply_shutdown(command),
             Command::Recovery(command) => self.apply_recovery(command),
@@ -495,6 +500,9 @@ impl State {
             }
             if before < FORMAT_WITH_VERIFICATION && format >= FORMAT_WITH_VERIFICATION {
                 self.verify_all();
+            }
+            if before < FORMAT_WITH_GUESTS && format >= FORMAT_WITH_GUESTS {
+                self.keep_lineages();
             }
 
             // A cluster that was just founded balances by itself. An upgraded one waits to be told.

@@ -322,7 +322,15 @@ impl State {
         generations: &BTreeMap<String, u32>,
     ) -> Result<(), Refused> {
         let mut last = self.open_move(name, number)?.clone();
-        let volumes = self.vms[name].spec.volumes.clone();
+        let mut volumes = self.vms[name].spec.volumes.clone();
+        if self.format >= crate::FORMAT_WITH_GUESTS {
+            // After an edit the guest has other volumes than its definition. Those that it lacks follow as after a start.
+            generations
+                .keys()
+                .filter(|name| !volumes.contains(name))
+                .try_for_each(|name| self.check_no_vm(name))?;
+            volumes = generations.keys().cloned().collect();
+        }
         for name in &volumes {
             let volume = self.volume(name)?;
             if volume.owner != Some(last.from) || generations.get(name) != Some(&volume.generation) {

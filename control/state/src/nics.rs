@@ -95,6 +95,9 @@ pub struct VmOptions {
     /// Where it may run. Since format 15.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub rules: VmRules,
+    /// Its tags and its protection. Since format 23.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub labels: super::VmLabels,
 }
 
 impl Default for VmOptions {
@@ -104,6 +107,7 @@ impl Default for VmOptions {
             publish: Vec::new(),
             ha: true,
             rules: VmRules::default(),
+            labels: Default::default(),
         }
     }
 }

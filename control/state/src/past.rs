@@ -161,6 +161,9 @@ pub struct Past {
     /// The schedule of its snapshots.
     #[serde(skip_serializing_if = "is_default")]
     pub schedule: Schedule,
+    /// A random number that each restore of a snapshot or a backup over this volume replaces. Since format 23.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restored: u64,
 }
 
 impl Past {

@@ -248,6 +248,12 @@ impl State {
                     return Err(Refused::overtaken(&volume.name));
                 }
                 self.check_no_recovery_point(&volume.name, *version)?;
+                if let Some(vm) = self.vm_using(&volume.name)
+                    && past.at(*version).and_then(|retained| retained.name.as_deref())
+                        == self.undo_snapshot(&volume.name)
+                {
+                    self.check_restored(vm)?;
+                }
                 self.check_all_reported()?;
                 let volume = self.volume_mut(&volume.name)?;
                 volume.unpin(|pinned| pinned == *version);
@@ -338,6 +344,8 @@ impl State {
             }
             if let Purpose::Take { name, .. } = purpose {
                 self.check_not_in_round(volume, name)?;
+                self.vm_using(volume)
+                    .map_or(Ok(()), |vm| self.check_restored(vm))?;
             }
             match purpose {
                 Purpose::Take { name, .. } if !is_name(name) => return Err(Refused::Name(name.clone())),
@@ -456,6 +464,9 @@ impl State {
                 }
             }
             volume.forget_unused();
+        }
+        if let Purpose::Restore { name, .. } = purpose {
+            self.renew_generations(&volumes, name, random);
         }
         Ok(())
     }

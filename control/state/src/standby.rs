@@ -200,6 +200,7 @@ impl State {
             StandbyCommand::Follow(settings) | StandbyCommand::Leave(settings) => {
                 let old = self.standbys.get(name);
                 self.backups.repository(&settings.repository)?;
+                self.check_restored(name)?;
                 check_limit(
                     self.standbys.len() - usize::from(old.is_some()),
                     VMS_MAX,

@@ -182,11 +182,11 @@ impl Attempt {
         })
     }
 
-    /// Binds a command to the attempt, if it makes a volume, an image or a VM, or changes a standby.
+    /// Binds a command to the attempt, if it makes a volume, an image or a VM, changes a standby, or restores over a VM.
     pub fn bind(&self, time: u64, command: Command) -> Command {
         match made_by(&command).is_some()
             || !finished_by(&command).is_empty()
-            || matches!(command, Command::Standby(..))
+            || matches!(command, Command::Standby(..) | Command::Vm(..))
         {
             true => self.step(time, TaskStep::Make(Box::new(command))),
             false => command,

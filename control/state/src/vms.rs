@@ -77,6 +77,15 @@ pub struct Vm {
     /// What it may use at most.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub limit: super::VmLimit,
+    /// Its tags and its protection.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub labels: super::VmLabels,
+    /// A random number that changes whenever one of its volumes is restored. Zero if it was neither created nor restored in format 23.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub generation: u64,
+    /// While a backup is written over its volumes: the snapshot of what they had.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub restoring: Option<String>,
 }
 
 fn default_ha() -> bool {
@@ -154,6 +163,9 @@ impl State {
             last_move: None,
             drawn: 0,
             limit: Default::default(),
+            labels: Default::default(),
+            generation: 0,
+            restoring: None,
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
         self.apply_backup_rules();
@@ -187,6 +199,7 @@ impl State {
         self.check_publish(name, &options.publish, &assigned.nics)?;
         self.check_node_ports(&options.publish)?;
         let (definition, memory, volumes) = (&define.definition, define.memory, &define.volumes);
+        let is_new = !self.vms.contains_key(name);
         match define.replaces {
             Replaces::Only(of) => self.describe_vm(name, Some(of), definition, memory, volumes),
             Replaces::Any if self.vms.contains_key(name) => {
@@ -210,8 +223,12 @@ impl State {
         if self.vms[name].ha != options.ha {
             self.timeouts_version = self.timeouts_version.wrapping_add(1);
         }
-        let timeout = self.ha_timeout();
+        let (timeout, format) = (self.ha_timeout(), self.format);
         let vm = self.vm_mut(name)?;
+        if is_new && format >= super::FORMAT_WITH_GUESTS {
+            vm.generation = define.random as u64;
+        }
+        vm.labels = options.labels.clone();
         (vm.nics, vm.retired) = (assigned.nics, assigned.retired);
         (vm.publish, vm.ha) = (options.publish.clone(), options.ha);
         vm.rules = options.rules.clone();
@@ -253,6 +270,9 @@ impl State {
     fn replace_spec(&mut self, name: &str, spec: VmSpec, held: fn(&Vm) -> u64) -> Result<Applied, Refused> {
         let vm = self.vm(name)?;
         self.check_vm(name, &spec)?;
+        if spec.volumes != vm.spec.volumes {
+            self.check_restored(name)?;
+        }
         // A VM may keep the memory that it has, even if its node now has less memory for VMs.
         if let Some(node) = vm.node.filter(|_| spec.memory > vm.memory()) {
             self.check_memory(node, name, spec.memory)?;
@@ -270,6 +290,7 @@ impl State {
         if run {
             self.check_not_shut_down()?;
             self.check_no_standby(name)?;
+            self.check_restored(name)?;
         }
         let vm = self.vm_mut(name)?;
         if !run {
@@ -281,6 +302,7 @@ impl State {
     }
 
     pub(super) fn delete_vm(&mut self, name: &str) -> Result<Applied, Refused> {
+        self.check_unprotected(name)?;
         let vm = self.vm(name)?;
         if vm.node.is_some() {
             return Err(Refused::VmPlaced(name.to_owned()));
@@ -344,6 +366,7 @@ impl State {
     pub(super) fn check_takes_vm(&self, node: NodeId, name: &str, memory: u64) -> Result<(), Refused> {
         self.check_not_shut_down()?;
         self.check_no_standby(name)?;
+        self.check_restored(name)?;
         let record = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;
         self.check_serves(node)?;
         if record.drain {

@@ -27,10 +27,11 @@ pub const VOLUMES_MAX: usize = 1 << 16;
 const IOPS_MIN: u64 = 100;
 const BANDWIDTH_MIN: u64 = 1 << 20;
 
-/// The name of a volume as it is typed in a command. That of a kept base begins with `#`, which a shell takes for a comment.
+/// A name or a path as it is typed in a command. The name of a kept base begins with `#`, which a shell takes for a comment.
 pub fn shell_word(name: &str) -> String {
-    match name.starts_with('#') {
-        true => format!("'{name}'"),
+    match name.is_empty() || name.contains(|c: char| !c.is_ascii_alphanumeric() && !"_@%+=:,./-".contains(c))
+    {
+        true => format!("'{}'", name.replace('\'', "'\\''")),
         false => name.into(),
     }
 }

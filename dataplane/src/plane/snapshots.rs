@@ -58,6 +58,18 @@ impl Cutter {
     /// # Errors
     /// See [`CutError`]. No cut is left then.
     pub fn cut(&self, timeout: Duration) -> Result<(Vec<Version>, Duration), CutError> {
+        self.cut_and(timeout, || ())
+    }
+
+    /// The same, and calls `on_cut` as soon as later writes are no part of the versions. That is before they are stable.
+    ///
+    /// # Errors
+    /// As for [`Cutter::cut`].
+    pub fn cut_and(
+        &self,
+        timeout: Duration,
+        on_cut: impl FnOnce(),
+    ) -> Result<(Vec<Version>, Duration), CutError> {
         let until = Instant::now() + timeout;
         // A reactor takes no request and publishes no answer within a command, so its own volumes need no door.
         let mut pairs = self.volumes.windows(2);
@@ -91,6 +103,7 @@ impl Cutter {
             let cuts = self.volumes.iter().zip(&versions);
             opened.extend(cuts.map(|(volume, &version)| volume.open_door(version)));
         }
+        on_cut();
         let mut outcome = || {
             if versions.contains(&Version::ZERO) {
                 return Err(CutError::NotServed);

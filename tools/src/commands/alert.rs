@@ -10,7 +10,7 @@ use unibody_client::Client;
 use unibody_client::alerts::{Condition, ReceiverSummary};
 use unibody_client::text::read_file;
 use unibody_jobs::local_time;
-use unibody_state::{Channel, Mail, Secret, Webhook};
+use unibody_state::{Channel, Mail, MailTls, Secret, Webhook, WebhookFormat};
 
 use crate::flags;
 use crate::flags::node::NodeArgs;
@@ -78,9 +78,18 @@ struct ReceiverArgs {
     /// A file whose first line is the password of that login.
     #[arg(long, value_name = "FILE", group = "smtp", requires = "user")]
     password_file: Option<PathBuf>,
+    /// For a relay without a login: accept any certificate, or do not use TLS.
+    #[arg(long, value_name = "unverified|off", group = "smtp", value_parser = flags::variant::<MailTls>)]
+    tls: Option<MailTls>,
+    /// Trust this certificate of the mail server, or of its authority.
+    #[arg(long, value_name = "FILE", group = "smtp")]
+    certificate: Option<PathBuf>,
     /// Post JSON to this URL.
     #[arg(long, value_name = "URL", group = "channel")]
     webhook: Option<String>,
+    /// The JSON that the webhook expects [default: by its host].
+    #[arg(long, value_name = "json|teams|slack|discord", conflicts_with_all = ["mail", "heartbeat"], value_parser = flags::variant::<WebhookFormat>)]
+    format: Option<WebhookFormat>,
     /// A file whose first line is the key with which that JSON is signed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["mail", "heartbeat"])]
     secret_file: Option<PathBuf>,
@@ -115,9 +124,16 @@ impl ReceiverArgs {
                     to,
                     user: self.user,
                     password: secret,
+                    tls: self.tls,
+                    certificate: self
+                        .certificate
+                        .as_deref()
+                        .map(super::certificate::read)
+                        .transpose()?,
                 }),
                 (.., Some(url), _) => Channel::Webhook(Webhook {
                     url: Secret(url),
+                    format: self.format,
                     secret,
                 }),
                 (.., Some(url)) => Channel::Heartbeat(Secret(url)),

@@ -1,12 +1,12 @@
 //! `unibody certificate`: the certificates that nodes show to browsers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::access::{CertificateSummary, NewCertificate};
-use unibody_client::text::read_file;
+use unibody_client::text::{decode, read_bytes, read_file};
 use unibody_jobs::local_time;
 use unibody_state::Secret;
 
@@ -32,15 +32,27 @@ enum CertificateCommand {
     Authority,
     /// Install your own certificate on all nodes. It is served for its names.
     Set {
-        /// A file with the certificate, followed by any intermediate ones, as PEM.
+        /// A file with the certificate and any intermediate ones: PEM, DER, PKCS #7 (.p7b) or PKCS #12 (.pfx, .p12).
         chain: PathBuf,
-        /// A file with its private key as PEM, without a passphrase.
-        key: PathBuf,
+        /// A file with its private key, unless the first file has that.
+        key: Option<PathBuf>,
+        /// A file whose first line is the passphrase of the key or the PKCS #12 file.
+        #[arg(long, value_name = "FILE")]
+        passphrase_file: Option<PathBuf>,
     },
     /// Remove your own certificate.
     Remove,
     /// Create a new web authority for the current nodes. Users have to install it again.
     Renew,
+}
+
+/// A certificate or a key as the API takes it: as text, or else in Base64.
+pub(super) fn read(path: &Path) -> Result<String> {
+    let bytes = std::fs::File::open(path)
+        .and_then(read_bytes)
+        .with_context(|| format!("{} can not be read", path.display()))?;
+    let text = decode(bytes.clone()).ok().filter(|text| text.is_ascii());
+    Ok(text.unwrap_or_else(|| data_encoding::BASE64.encode(&bytes)))
 }
 
 pub(crate) fn run(args: CertificateArgs, out: Out) -> Result<()> {
@@ -51,11 +63,16 @@ pub(crate) fn run(args: CertificateArgs, out: Out) -> Result<()> {
             let authority = client.certificates()?.authority.context(NONE_YET)?;
             return out.done(authority.pem.trim_end(), &json!(authority));
         }
-        CertificateCommand::Set { chain, key } => {
-            let read = |path| read_file(path).context("a file in PEM is needed");
+        CertificateCommand::Set {
+            chain,
+            key,
+            passphrase_file,
+        } => {
+            let passphrase = passphrase_file.as_deref().map(read_file).transpose()?;
             client.set_certificate(Some(&NewCertificate {
                 chain: read(&chain)?,
-                key: Secret(read(&key)?),
+                key: Secret(key.as_deref().map(read).transpose()?.unwrap_or_default()),
+                passphrase: passphrase.map(|text| Secret(text.lines().next().unwrap_or_default().into())),
             }))?;
         }
         CertificateCommand::Remove => client.set_certificate(None)?,

@@ -10,6 +10,7 @@ pub(crate) mod doctor;
 mod drain;
 pub(crate) mod drill;
 pub(crate) mod events;
+mod files;
 mod format;
 pub(crate) mod history;
 pub(crate) mod image;

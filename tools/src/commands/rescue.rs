@@ -217,7 +217,8 @@ pub(super) fn run(args: RescueArgs, out: Out) -> Result<()> {
                 .map(|disk| format!(" --disk {}", shell_word(disk)))
                 .collect();
             format!(
-                "The node is rescued. Start it with `unibody serve --state {dir}{disks}`, and serve each volume with `unibody volume attach NAME --socket PATH`."
+                "The node is rescued. Start it with `unibody serve --state {}{disks}`, and serve each volume with `unibody volume attach NAME --socket PATH`.",
+                shell_word(&dir.to_string())
             )
         }
     };

@@ -321,7 +321,10 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     let join = join_token(dir)?.to_string();
     let state = match start {
         true => "runs: see `unibody status`".to_owned(),
-        false => format!("is set up: `unibody node run --dir {}` runs it", args.dir),
+        false => format!(
+            "is set up: `unibody node run --dir {}` runs it",
+            unibody_state::shell_word(&args.dir)
+        ),
     };
     let flag = if is_system {
         String::new()

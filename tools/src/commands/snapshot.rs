@@ -43,6 +43,15 @@ enum SnapshotCommand {
         /// The VM or volume [default: all that have snapshots].
         name: Option<String>,
     },
+    /// List the files inside a snapshot, or get one.
+    Files {
+        /// The VM or volume.
+        name: String,
+        /// The snapshot.
+        snapshot: String,
+        #[command(flatten)]
+        files: super::files::FilesArgs,
+    },
     /// Roll back to a snapshot. The VM must be stopped. The current state is kept for 7 days as before-restore.
     Restore {
         /// The VM or volume.
@@ -109,6 +118,22 @@ pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
                 snapshot.unwrap_or_else(|| chrono::Local::now().format("%Y-%m-%d-%H%M%S").to_string());
             target.take_snapshot(kind, &name, &snapshot, seconds)?;
             out.done(&snapshot, &json!({ "of": name, "snapshot": snapshot }))
+        }
+        SnapshotCommand::Files {
+            name,
+            snapshot,
+            files,
+        } => {
+            let source = unibody_client::guest_files::FileSource {
+                name,
+                volume: args.volume,
+                at: snapshot,
+                repository: None,
+            };
+            match args.node.far() {
+                Some(client) => files.through(&client, &source, out),
+                None => files.here(&source, &Default::default(), &target, out),
+            }
         }
         SnapshotCommand::List { name: None } => list_all(&target, args.volume, out),
         SnapshotCommand::List { name: Some(name) } => {

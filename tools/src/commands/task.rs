@@ -56,6 +56,12 @@ enum TaskCommand {
     /// Looks for new backups of standbys.
     #[command(hide = true)]
     PollBackups,
+    /// Checks the beginning of an upload for a node.
+    #[command(hide = true)]
+    Preview,
+    /// Reads the files of a guest for a node.
+    #[command(hide = true)]
+    Browse,
     /// Writes a piece of an upload for a node.
     #[command(hide = true)]
     Write(Piece),
@@ -120,6 +126,8 @@ pub(crate) fn run(TaskArgs { node, command }: TaskArgs, out: Out) -> Result<Exit
         TaskCommand::Run => task::run(disk::format_blank)?,
         TaskCommand::ListBackups => task::list_backups()?,
         TaskCommand::PollBackups => task::poll_backups()?,
+        TaskCommand::Preview => task::preview()?,
+        TaskCommand::Browse => task::browse()?,
         TaskCommand::Write(piece) => {
             task::write(&piece.socket, piece.offset, piece.length, std::io::stdin())?
         }

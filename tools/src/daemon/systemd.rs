@@ -61,7 +61,7 @@ pub(crate) fn is_ready() {
 
 /// Moves the process of a VM into a scope of its own with bounds on memory and threads, if the node is a service. If that fails the VM stays in the service's
 /// control group, where `KillMode=process` protects it.
-fn move_to_scope(spec: &VmSpec, pid: u32) {
+fn move_to_scope(spec: &VmSpec, pid: u32, tpm: Option<u32>) {
     let Ok(unit) = std::env::var(UNIT_ENV) else {
         return;
     };
@@ -74,7 +74,13 @@ fn move_to_scope(spec: &VmSpec, pid: u32) {
         .args(["org.freedesktop.systemd1.Manager", "StartTransientUnit"])
         .args(["ssa(sv)a(sa(sv))", &scope(vm, pid), "fail"])
         .arg("7")
-        .args(["PIDs", "au", "1", &pid.to_string()])
+        .args([
+            "PIDs",
+            "au",
+            if tpm.is_some() { "2" } else { "1" },
+            &pid.to_string(),
+        ])
+        .args(tpm.map(|pid| pid.to_string()))
         .args(["Description", "s", &format!("Unibody VM {vm}")])
         .args(["Slice", "s", "machine.slice"])
         .args(["MemoryMax", "t", &memory_max.to_string()])

@@ -11,21 +11,29 @@ use unibody_jobs::host::worker;
 pub(crate) enum Task {
     /// Serve a volume to the NBD client that is connected to the standard output.
     Cdrom { volume: PathBuf },
-    /// Copy UEFI variables between a file and a volume.
+    /// The same, writable.
+    Disk { volume: PathBuf },
+    /// Copy UEFI variables or the state of a TPM between a file and a volume.
     Variables { job: String },
     /// Print whether a volume can be booted only by a BIOS.
     NeedsBios { volume: PathBuf },
 }
 
-/// Runs until the task is done, or the node closes the standard input.
-pub(crate) fn run(task: Task) -> Result<()> {
+fn end_with_input() -> Result<()> {
     std::thread::Builder::new().spawn(|| {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         std::process::exit(1);
     })?;
-    match task {
-        Task::Cdrom { volume } => worker::run_cdrom(&volume),
-        Task::NeedsBios { volume } => worker::run_needs_bios(&volume).map(|needs| println!("{needs}")),
-        Task::Variables { job } => worker::run_variables(&job),
-    }
+    Ok(())
+}
+
+/// Runs until the task is done, or the node closes the standard input.
+pub(crate) fn run(task: Task) -> Result<()> {
+    let answer = match task {
+        Task::Cdrom { volume } => return worker::run_drive(&volume, false, end_with_input),
+        Task::Disk { volume } => return worker::run_drive(&volume, true, end_with_input),
+        Task::NeedsBios { volume } => end_with_input().and_then(|()| worker::run_needs_bios(&volume)),
+        Task::Variables { job } => end_with_input().and_then(|()| worker::run_variables(&job)),
+    };
+    answer.map(|answer| println!("{answer}"))
 }

@@ -90,6 +90,11 @@ pub(crate) fn whole_disk_path(path: &Path) -> Result<PathBuf> {
     }
 }
 
+/// The variant of an enum with this name.
+pub(crate) fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(text.into())
+}
+
 #[cfg(test)]
 mod tests {
     use std::ffi::OsStr;

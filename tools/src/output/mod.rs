@@ -86,3 +86,8 @@ fn json<T: serde::Serialize>(value: &T) -> Result<()> {
     println!("{}", serde_json::to_string_pretty(value)?);
     Ok(())
 }
+
+/// Says which changes of a running VM wait for its restart, if any do.
+pub(crate) fn pending(vm: &str, keys: &[String]) -> Option<String> {
+    (!keys.is_empty()).then(|| format!("pending until `unibody vm reboot {vm}`: {}", keys.join(", ")))
+}

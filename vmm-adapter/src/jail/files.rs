@@ -33,6 +33,17 @@ const FACTS: [&str; 11] = [
     "/sys/kernel/mm",
 ];
 
+/// What libguestfs reads besides, to build its appliance from the installed packages.
+const PACKAGES: [&str; 7] = [
+    "/boot",
+    "/etc",
+    "/proc",
+    "/sbin",
+    "/sys",
+    "/var/lib/dpkg",
+    "/var/lib/rpm",
+];
+
 pub(super) fn is_system(path: &Path) -> bool {
     path.canonicalize()
         .is_ok_and(|path| SYSTEM.iter().any(|dir| path.starts_with(dir)))
@@ -86,6 +97,42 @@ impl Rules {
             .add_rules(path_beneath_rules(devices, write | AccessFs::IoctlDev))?
             .add_rules(path_beneath_rules(writable(dir), write | AccessFs::Truncate))?
             .add_rules(path_beneath_rules([dir.path()], sockets & handled))?;
+        Ok(Option::<OwnedFd>::from(rules).map(Rules))
+    }
+
+    /// The rules for a program that works in `homes`.
+    pub(super) fn of_companion(
+        program: &Path,
+        homes: &[&Path],
+        is_tool: bool,
+    ) -> Result<Option<Self>, RulesetError> {
+        let read = SYSTEM
+            .iter()
+            .chain(&FACTS)
+            .chain(&["/etc/ssl/openssl.cnf"])
+            .chain(PACKAGES.iter().filter(|_| is_tool));
+        let devices = ["/dev/null", "/dev/zero"]
+            .into_iter()
+            .chain(is_tool.then_some(KVM));
+        let write = AccessFs::ReadFile | AccessFs::WriteFile | AccessFs::Truncate;
+        let files = write | AccessFs::ReadDir | AccessFs::MakeReg | AccessFs::RemoveFile;
+        let rules = Ruleset::default()
+            .handle_access(AccessFs::from_all(VERSION))?
+            .scope(Scope::from_all(VERSION))?
+            .create()?
+            .add_rules(path_beneath_rules(
+                read.map(Path::new).chain([program]),
+                AccessFs::from_read(VERSION),
+            ))?
+            .add_rules(path_beneath_rules(devices, write | AccessFs::IoctlDev))?
+            .add_rules(path_beneath_rules(
+                homes,
+                if is_tool {
+                    AccessFs::from_all(VERSION)
+                } else {
+                    files
+                },
+            ))?;
         Ok(Option::<OwnedFd>::from(rules).map(Rules))
     }
 

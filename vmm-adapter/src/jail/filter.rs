@@ -11,12 +11,15 @@ use seccompiler::{
     sock_filter,
 };
 
-const DENIED: &[i64] = &[
-    // A child would survive the kill of its VM. A filter cannot read the flags of `clone3`.
+/// A child would survive the kill of its VM.
+const FORKS: &[i64] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_fork,
     #[cfg(target_arch = "x86_64")]
     libc::SYS_vfork,
+];
+const DENIED: &[i64] = &[
+    // A filter cannot read its flags.
     libc::SYS_clone3,
     // A ring can open sockets.
     libc::SYS_io_uring_setup,
@@ -63,6 +66,10 @@ pub(super) struct Filter(BpfProgram);
 
 impl Filter {
     pub(super) fn new() -> io::Result<Self> {
+        Self::with_children(false)
+    }
+
+    pub(super) fn with_children(may_fork: bool) -> io::Result<Self> {
         let step = |code: u32, jf, k| sock_filter {
             code: code as u16,
             jt: 0,
@@ -75,7 +82,7 @@ impl Filter {
             step(libc::BPF_JMP | libc::BPF_JGE, 1, X32),
             step(libc::BPF_RET, 0, libc::SECCOMP_RET_KILL_PROCESS),
         ];
-        program.extend(compile().map_err(io::Error::other)?);
+        program.extend(compile(may_fork).map_err(io::Error::other)?);
         Ok(Filter(program))
     }
 
@@ -85,7 +92,7 @@ impl Filter {
     }
 }
 
-fn compile() -> Result<BpfProgram, BackendError> {
+fn compile(may_fork: bool) -> Result<BpfProgram, BackendError> {
     let when = |argument, test, value: u32| {
         SeccompRule::new(vec![SeccompCondition::new(
             argument,
@@ -98,10 +105,14 @@ fn compile() -> Result<BpfProgram, BackendError> {
     for call in [libc::SYS_socket, libc::SYS_socketpair] {
         rules.insert(call, vec![when(0, Ne, libc::AF_UNIX as u32)?]);
     }
-    rules.insert(
-        libc::SYS_clone,
-        vec![when(0, MaskedEq(libc::CLONE_THREAD as u64), 0)?],
-    );
+    let (thread, new_user) = (libc::CLONE_THREAD as u32, libc::CLONE_NEWUSER as u32);
+    let (flag, denied) = if may_fork {
+        (new_user, new_user)
+    } else {
+        (thread, 0)
+    };
+    rules.insert(libc::SYS_clone, vec![when(0, MaskedEq(flag.into()), denied)?]);
+    rules.extend(FORKS.iter().filter(|_| !may_fork).map(|call| (*call, Vec::new())));
     // Every other mode passes the limit on files. This one gives free pages of the guest back.
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     rules.insert(libc::SYS_fallocate, vec![when(1, Ne, punch as u32)?]);

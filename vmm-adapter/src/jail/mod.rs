@@ -9,6 +9,7 @@
 //!   finds no link there that it has not made itself.
 //! * What this machine does not allow is left out, and recorded as a gap in the VM's state. Any other failure fails the start.
 
+pub(crate) mod companion;
 mod files;
 mod filter;
 pub(crate) mod sockets;
@@ -31,7 +32,7 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::process::BeforeExec;
 use crate::runtime::{Confinement, VmDir};
-use crate::spec::Firmware;
+use crate::spec::{Bus, Firmware};
 use crate::{Accel, Process, VmSpec, VmmError, VmmKind, logs, uefi};
 
 /// The variables that a VMM inherits.
@@ -44,6 +45,8 @@ pub(crate) struct Jail {
     pub(crate) spec: VmSpec,
     pub(crate) dir: VmDir,
     serial_log: Option<File>,
+    /// The connection to the TPM.
+    pub(crate) tpm: Option<File>,
     /// One for each interface, or none if the VMM opens them itself.
     taps: Vec<File>,
     /// By the index of their interfaces.
@@ -57,6 +60,7 @@ pub(crate) struct Jail {
 #[derive(Default)]
 pub(crate) struct Passed {
     pub(crate) serial_log: Option<RawFd>,
+    pub(crate) tpm: Option<RawFd>,
     pub(crate) taps: Vec<RawFd>,
     pub(crate) vhosts: BTreeMap<usize, RawFd>,
 }
@@ -81,6 +85,7 @@ impl Jail {
             spec: spec.clone(),
             dir: dir.clone(),
             serial_log: log.as_deref().map(logs::open_serial).transpose()?,
+            tpm: None,
             taps: Vec::new(),
             vhosts: BTreeMap::new(),
             rules: None,
@@ -110,7 +115,7 @@ impl Jail {
             // It would create this file.
             File::create(dir.api_lock()).map_err(failed())?;
         } else if spec.boot.uefi {
-            readable.push(uefi::find()?.code);
+            readable.push(uefi::find(spec.boot.secure)?.code);
         }
         let devices = [
             (accel == Accel::Kvm).then_some(user::KVM),
@@ -146,15 +151,22 @@ impl Jail {
         let id = user::unused().map_err(VmmError::io("finding a user for the VMM", "/proc"))?;
         (self.confinement.user, self.dir) = (Some(id), dir.seen_by(Some(id)));
         let cdroms = (0..self.spec.cdroms.len()).map(|index| dir.cdrom_socket(index));
+        let disks = (0..self.spec.sata_disks().count()).map(|index| dir.sata_socket(index));
         let writable = files::writable(dir)
             .into_iter()
             .chain(cdroms)
+            .chain(disks)
             .map(|path| (path, 0o660));
         let readable = files::readable(dir).map(|path| (path, 0o640));
         for (path, mode) in writable.chain(readable).filter(|(path, _)| path.exists()) {
             share(&path, id, mode)?;
         }
-        for volume in &mut self.spec.volumes {
+        for volume in self
+            .spec
+            .volumes
+            .iter_mut()
+            .filter(|volume| volume.bus == Bus::Virtio)
+        {
             *volume = sockets::grant(dir, id, volume)?;
         }
         for nic in &mut self.spec.networks {
@@ -203,6 +215,7 @@ impl Jail {
     pub(crate) fn passed(&self) -> Passed {
         Passed {
             serial_log: self.serial_log.as_ref().map(File::as_raw_fd),
+            tpm: self.tpm.as_ref().map(File::as_raw_fd),
             taps: self.taps.iter().map(File::as_raw_fd).collect(),
             vhosts: self
                 .vhosts
@@ -225,6 +238,7 @@ impl Jail {
             // Cloud Hypervisor empties a log file that it opens itself.
             output: self.serial_log.take_if(|_| kind == VmmKind::CloudHypervisor),
             passed: (self.taps.drain(..).chain(self.serial_log.take()))
+                .chain(self.tpm.take())
                 .chain(std::mem::take(&mut self.vhosts).into_values())
                 .collect(),
             cores: dir.cores,

@@ -50,25 +50,33 @@ fn group_of(device: &str) -> Option<Gid> {
     (meta.gid() != 0 && meta.mode() & 0o66 == 0o60).then(|| Gid::from_raw(meta.gid()))
 }
 
+/// Why this process cannot give another a user of its own.
+pub(super) fn lacks_right() -> Option<String> {
+    let needed = CapabilitySet::SETUID
+        | CapabilitySet::SETGID
+        | CapabilitySet::CHOWN
+        | CapabilitySet::KILL
+        | CapabilitySet::DAC_OVERRIDE;
+    if !rustix::process::geteuid().is_root() {
+        return Some("its node does not run as root".into());
+    }
+    if lacks_free_ids() || !thread::capabilities(None).is_ok_and(|has| has.effective.contains(needed)) {
+        return Some("its node runs in a container that can not give out user ids".into());
+    }
+    None
+}
+
 /// Why a VMM that needs these files and devices cannot have a user of its own.
 pub(super) fn obstacle(
     dir: &VmDir,
     files: &[PathBuf],
     mut devices: impl Iterator<Item = &'static str>,
 ) -> Option<String> {
-    let needed = CapabilitySet::SETUID
-        | CapabilitySet::SETGID
-        | CapabilitySet::CHOWN
-        | CapabilitySet::KILL
-        | CapabilitySet::DAC_OVERRIDE;
     if !dir.may_have_user {
         return Some("it was started outside of a cluster, or before all nodes were upgraded".into());
     }
-    if !rustix::process::geteuid().is_root() {
-        return Some("its node does not run as root".into());
-    }
-    if lacks_free_ids() || !thread::capabilities(None).is_ok_and(|has| has.effective.contains(needed)) {
-        return Some("its node runs in a container that can not give out user ids".into());
+    if let Some(why) = lacks_right() {
+        return Some(why);
     }
     if let Some(file) = files.iter().find(|file| !is_public(file)) {
         return Some(format!("{} is private: let all users use it", file.display()));

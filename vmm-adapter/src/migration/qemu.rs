@@ -12,7 +12,7 @@ use super::{
     Copying, DOWNTIME_MS, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable, with_timeouts,
 };
 use crate::lifecycle::Launch;
-use crate::qemu::{Monitor, Program};
+use crate::qemu::{Monitor, Program, drives};
 use crate::qemu_arguments::{Hardware, extra_memory};
 use crate::runtime::VmDir;
 use crate::{Accel, VmSpec, VmmError, VmmKind, jail};
@@ -30,7 +30,7 @@ impl Monitor<'_> {
         self.qmp.inner_mut().write_all(line.as_bytes()).map_err(ended)
     }
 
-    fn ask(&mut self, request: &'static str, arguments: Value) -> Result<Value, VmmError> {
+    pub(crate) fn ask(&mut self, request: &'static str, arguments: Value) -> Result<Value, VmmError> {
         self.tell(request, &arguments)?;
         loop {
             let mut line = Vec::new();
@@ -121,6 +121,12 @@ pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardw
             "QEMU is not connected to volume {volume} yet: try again"
         )));
     }
+    if spec.boot.tpm.is_some() && crate::tpm::process(dir).is_none() {
+        return Err(unmovable(format!(
+            "its TPM has ended: restart it with `unibody vm reboot {}`",
+            spec.name
+        )));
+    }
     let extra = extra_memory(accel, monitor.version);
     if extra > 0
         && monitor.ask("query-memory-size-summary", json!({}))?["base-memory"] != spec.memory.0 + extra
@@ -137,9 +143,10 @@ pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardw
     };
     for device in monitor.devices()?.into_iter().filter(|device| device != "type") {
         let bus = monitor.property(&format!("/machine/peripheral/{device}"), "parent_bus")?;
-        hardware
-            .buses
-            .insert(device, bus.rsplit('/').next().unwrap_or_default().to_owned());
+        hardware.buses.insert(
+            drives::present_id(dir, device),
+            bus.rsplit('/').next().unwrap_or_default().to_owned(),
+        );
     }
     Ok(hardware)
 }

@@ -21,7 +21,7 @@ pub const USER: &str = "vm";
 const DISK: usize = 1 << 20;
 
 /// The settings for cloud-init.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloudInit {
     /// The instance id. When it changes, cloud-init repeats its first-boot setup.

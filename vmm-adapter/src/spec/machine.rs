@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{NETWORKS_MAX, SpecError, VOLUMES_MAX, VmSpec, invalid};
 
 /// The properties of a VM as a machine.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Machine {
     /// The UUID that the firmware reports. A cluster draws one for a new VM.
@@ -20,7 +20,12 @@ pub struct Machine {
     pub windows: bool,
     /// The PCI slots in their order, once devices were added or removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
     pub slots: Vec<Slot>,
+    /// The value of the VM generation ID. The VM's node fills it in before each start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    pub generation: Option<String>,
 }
 
 /// What a PCI slot is for. An empty name stands for a device that was removed.
@@ -69,6 +74,12 @@ impl Machine {
         *self == Machine::default()
     }
 
+    /// Whether a text is a UUID.
+    pub fn is_uuid(text: &str) -> bool {
+        text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
+    }
+
     /// A UUID of version 4 from random bits.
     pub fn uuid_of(random: u128) -> String {
         let bits = random & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62;
@@ -77,9 +88,11 @@ impl Machine {
     }
 
     pub(super) fn check(&self) -> Result<(), SpecError> {
-        if let Some(uuid) = &self.uuid
-            && !(uuid.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-                && uuid.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit()))
+        if let Some(uuid) = self
+            .uuid
+            .iter()
+            .chain(&self.generation)
+            .find(|text| !Machine::is_uuid(text))
         {
             let problem = format!("{uuid:?} is not a UUID; write it as `uuidgen` prints one");
             return Err(invalid("machine.uuid", problem));
@@ -187,6 +200,10 @@ impl VmSpec {
     /// Makes this specification the successor of `before`: it is the same machine, and the devices that both have keep
     /// their slots, unless they are listed in another order.
     pub fn follow(&mut self, before: &VmSpec) {
+        let has = |name: &str| self.volumes.iter().any(|volume| volume.name == name);
+        self.boot
+            .order
+            .retain(|entry| entry.strip_prefix("disk:").is_none_or(has));
         self.machine.windows |= self.machine.is_default() && before.machine.windows;
         self.machine.uuid = self.machine.uuid.take().or(before.machine.uuid.clone());
         let is_given = !self.machine.slots.is_empty() && self.machine.slots != before.machine.slots;
@@ -222,8 +239,17 @@ impl VmSpec {
                 *name = rename(name);
             }
         }
+        for entry in &mut self.boot.order {
+            if let Some(name) = entry.strip_prefix("disk:") {
+                *entry = format!("disk:{}", rename(name));
+            }
+        }
         let disks = self.volumes.iter_mut().map(|volume| &mut volume.name);
-        for name in disks.chain(&mut self.cdroms).chain(&mut self.boot.variables) {
+        for name in disks
+            .chain(&mut self.cdroms)
+            .chain(&mut self.boot.variables)
+            .chain(&mut self.boot.tpm)
+        {
             *name = rename(name);
         }
     }

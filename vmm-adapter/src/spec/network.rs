@@ -15,7 +15,7 @@ pub const PUBLISH_MAX: usize = 64;
 const MTU_MIN: u16 = 576;
 
 /// One network interface. It is connected to a network of the cluster, or to a tap device of the operator.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
     /// Name of the cluster's network. The VM's node fills in the other keys before each start.
@@ -27,6 +27,9 @@ pub struct NetworkSpec {
     /// Hardware address, as in `52:54:00:12:34:56`. Without one, the cluster or the VMM chooses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
+    /// The device that the guest sees.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub model: NicModel,
     /// The MTU that the guest is told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -39,6 +42,19 @@ pub struct NetworkSpec {
     /// All that may come in, besides replies. The cluster parses and enforces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<Vec<String>>,
+}
+
+/// The device of a network interface.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum NicModel {
+    /// virtio-net.
+    #[default]
+    Virtio,
+    /// An emulated Intel 82574L, for which nearly every system has a driver.
+    E1000e,
+    /// VMware's paravirtual device.
+    Vmxnet3,
 }
 
 /// A TCP port of the guest that every node forwards, written as `"2222:22"`.
@@ -136,6 +152,12 @@ impl NetworkSpec {
                 return Err(invalid("networks.tap", problem));
             }
             None => {}
+        }
+        if self.vhost && self.model != NicModel::Virtio {
+            return Err(invalid(
+                "networks.vhost",
+                "works only with virtio; leave it out, or `model`",
+            ));
         }
         let good = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
         if self.tap.len() > 15 || !self.tap.bytes().all(good) {

@@ -2,6 +2,10 @@
 //!
 //! * `unibody task run`, `list-backups` and `poll-backups` read an [`Assignment`] as one line, and write a [`Report`] a line. They
 //!   clean up and stop when their input ends.
+//! * `unibody task preview` is such a process for a [`Preview`].
+//! * `unibody task browse` reads an [`Assignment`] with a [`FileSource`](crate::guest_files::FileSource), and then a
+//!   [`FileRequest`](crate::guest_files::FileRequest) a line. It answers each with frames: their kind, their length as four
+//!   big-endian bytes, and their content.
 //! * `unibody task write SOCKET OFFSET LENGTH` writes so many bytes of its input to a volume, and flushes it.
 //!   `unibody task read SOCKET OFFSET LENGTH` writes a part of one to its output.
 
@@ -36,4 +40,24 @@ pub enum Report {
     Step(String),
     /// Its last line: the result, or the error.
     End(Result<serde_json::Value, String>),
+}
+
+/// A frame with a part of an answer.
+pub const FRAME_DATA: u8 = 0;
+/// The last frame of an answer. It has the error, or nothing.
+pub const FRAME_END: u8 = 1;
+/// So much of a file tells whether a task will refuse it, bytes.
+pub const HEAD_BYTES: usize = 4 << 20;
+
+/// Work to check before its upload. For the import of a VM, the result is an [`ImportPlan`](crate::vms::ImportPlan) or null.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Preview {
+    /// The work.
+    pub work: super::Work,
+    /// The beginning of its first file, in Base64.
+    pub head: String,
+    /// The user has made all choices, so a conflict with the cluster is an error.
+    pub is_final: bool,
+    /// The cluster.
+    pub status: crate::api::ClusterStatus,
 }

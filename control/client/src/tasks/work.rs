@@ -91,6 +91,75 @@ pub struct Importing {
     pub near: Option<String>,
 }
 
+/// How the VM of another hypervisor becomes one of this cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportChoices {
+    /// Its name. Without it, the one it had.
+    pub name: Option<String>,
+    /// The network of the cluster, or `none`, for each of its networks. The key `*` stands for all others.
+    #[serde(default)]
+    pub networks: BTreeMap<String, String>,
+    /// Let the cluster choose its MACs. Only admins can keep them.
+    #[serde(default)]
+    pub new_macs: bool,
+    /// The number of copies of its volumes.
+    pub mirror: Option<u32>,
+    /// The code and the classes of its disks.
+    #[serde(default)]
+    pub layout: NewLayout,
+}
+
+/// A VM to import from an OVA. It is not started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmImporting {
+    /// A URL or an upload.
+    pub from: Source,
+    /// What to change.
+    #[serde(default)]
+    pub choices: ImportChoices,
+}
+
+/// What to do with each of several VMs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VmVerb {
+    /// Start it.
+    Start,
+    /// Shut it down.
+    Stop,
+    /// Restart it.
+    Reboot,
+    /// Take a snapshot.
+    Snapshot,
+    /// Set its schedule of snapshots.
+    Schedule,
+    /// Back it up.
+    Backup,
+    /// Delete it.
+    Delete,
+}
+
+/// One action on several VMs. A failure with one does not keep it from the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EachVm {
+    /// The VMs.
+    pub vms: Vec<String>,
+    /// The action.
+    pub verb: VmVerb,
+    /// For `snapshot`: its name.
+    pub snapshot: Option<String>,
+    /// For `schedule`: the snapshots to keep.
+    pub schedule: Option<unibody_state::Schedule>,
+    /// For `backup`: the location of the repository. Without it, the only one.
+    pub repository: Option<String>,
+    /// For `delete`: delete their volumes and snapshots too.
+    #[serde(default)]
+    pub volumes: bool,
+}
+
 /// Clones of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -101,6 +170,9 @@ pub struct VmCloning {
     pub clones: Vec<String>,
     /// The snapshot to clone. Without it, the present state.
     pub snapshot: Option<String>,
+    /// Give each a blank TPM in place of a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_tpm: bool,
     /// Whether to start them.
     #[serde(default)]
     pub start: bool,
@@ -151,7 +223,7 @@ pub struct BackupChoice {
     pub sample: Option<u32>,
 }
 
-/// A backup to restore as a new VM or volume.
+/// A backup to restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Restoring {
@@ -174,6 +246,9 @@ pub struct Restoring {
     /// Restore what is intact of a damaged backup.
     #[serde(default)]
     pub salvage: bool,
+    /// Write the backup over the volumes of the stopped VM, and create nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
 }
 
 /// A repository to open, or to make. The cluster then keeps its secrets.
@@ -277,6 +352,10 @@ pub enum Work {
     AddDisk(DiskAdding),
     /// `unibody standby`. For admins.
     Standby(crate::standby::StandbyWork),
+    /// `unibody vm import`.
+    ImportVm(VmImporting),
+    /// The same command for several VMs.
+    EachVm(EachVm),
 }
 
 impl Work {
@@ -301,6 +380,8 @@ impl Work {
         match self {
             Work::CreateVm(_)
             | Work::Import(_)
+            | Work::ImportVm(_)
+            | Work::EachVm(_)
             | Work::CloneVm(_)
             | Work::DeleteVm(_)
             | Work::Backup(_)
@@ -320,6 +401,7 @@ impl Work {
         match self {
             Work::CreateVm(new) => new.image.iter().chain(&new.isos).collect(),
             Work::Import(new) => vec![&new.from],
+            Work::ImportVm(new) => vec![&new.from],
             _ => Vec::new(),
         }
     }

@@ -23,7 +23,7 @@ pub struct Progress {
 
 /// Sends and receives the VMs of a [`VmHost`](crate::vm_host::VmHost).
 pub trait VmMover: Send + Sync {
-    /// What a VM has as it runs, and the names of its disks. Refuses a VM whose guest does not run.
+    /// What a VM has as it runs, and the names of the disks to which its VMM connects. Refuses a VM whose guest does not run.
     fn inspect(&self, name: &str) -> Result<(VmNeeds, Vec<String>), String>;
 
     /// Keeps a note for later processes of the node. Until [`VmMover::end`] the VM counts as running, whatever its VMM does.
@@ -52,7 +52,7 @@ pub trait VmMover: Send + Sync {
     /// Lets the guest run, whatever has become of the copy. After an error it is lost, or its VMM does not answer.
     fn go_on(&self, name: &str) -> Result<(), String>;
 
-    /// Removes the note. `ran_here_last`: the UEFI variables on this machine are the newest.
+    /// Removes the note. `ran_here_last`: the UEFI variables and the TPM on this machine are the newest.
     fn end(&self, name: &str, ran_here_last: bool) -> Result<(), String>;
 
     /// Whether the machine shuts down, so that moves have to end.

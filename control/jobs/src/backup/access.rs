@@ -157,6 +157,7 @@ fn open(secrets: &BackupRepository, may_create: bool, caller: &Caller) -> Result
 /// A known repository is not made anew: its file system may just not be mounted.
 fn gone(location: &str) -> String {
     format!(
-        "the repository {location} is not there any more: mount it on this machine. To start a new one there, first run `unibody backup disconnect --from {location}`"
+        "the repository {location} is not there any more: mount it on this machine. To start a new one there, first run `unibody backup disconnect --from {}`",
+        unibody_state::shell_word(location)
     )
 }

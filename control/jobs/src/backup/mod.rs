@@ -2,6 +2,7 @@
 //! pruned while no node answers.
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
+//! * `replace`: restores over a VM; `overwrite`: makes a volume equal to a backup; `reader`: reads a backup's disks at any offset
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant; `scheduled`: the runs of schedules; `standby`: follows the backups of another site
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
@@ -12,8 +13,11 @@ mod choose;
 mod directory;
 mod location;
 mod manifest;
+mod overwrite;
 mod pieces;
 mod rclone;
+pub(crate) mod reader;
+mod replace;
 mod repository;
 mod restore;
 mod scheduled;
@@ -35,6 +39,15 @@ use unibody_client::Target;
 use unibody_state::BackupJob;
 
 use crate::caller::Caller;
+
+/// The last of the backups that `NAME` or `NAME@WHEN` stands for.
+pub fn last_named(text: &str, is_volume: bool, all: &[Backup]) -> Result<Backup> {
+    Choice::parse(text, is_volume)?
+        .among(all)?
+        .pop()
+        .cloned()
+        .context("a choice names a backup")
+}
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.
 pub fn is_vm(target: &Target, name: &str, is_volume: bool) -> Result<bool> {

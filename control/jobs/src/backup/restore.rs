@@ -47,6 +47,8 @@ pub struct RestoreBackup {
     pub socket: Option<PathBuf>,
     /// Restore what is intact of a damaged backup.
     pub salvage: bool,
+    /// Write it over the volumes of the stopped VM instead.
+    pub replace: bool,
 }
 
 /// What was restored.
@@ -86,6 +88,10 @@ impl RestoreBackup {
         ensure!(
             target.is_alone() || self.socket.is_none(),
             "a cluster chooses the socket: leave out --socket"
+        );
+        ensure!(
+            !self.replace || !self.salvage && self.mirror.is_none() && self.layout.is_empty(),
+            "a restore over a VM takes only an intact backup, and keeps the copies and the code of its volumes"
         );
         target.check_serving(&Serving::at(self.socket.clone()), true)?;
         let repository = self.repository.open(target, caller)?;
@@ -127,7 +133,7 @@ fn plan_vm<'a>(
     };
     ensure!(
         !client.status()?.vms.iter().any(|vm| vm.name == name),
-        "there is a VM {name} already, and a restore overwrites nothing: choose another name with --as"
+        "there is a VM {name} already, and a restore overwrites nothing unless it has --replace: choose another name with --as"
     );
     let networks = client.networks()?;
     for network in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
@@ -258,6 +264,27 @@ fn restore(
             .check(index, &files)
             .map_err(|error| with_advice(error, caller))
             .with_context(damaged)?;
+    }
+    if args.replace {
+        ensure!(
+            backup.label.vm,
+            "only the backup of a VM is restored in place: leave out --replace"
+        );
+        let vm = args.name.as_ref().unwrap_or(&backup.label.name);
+        let volumes = super::replace::run(
+            target,
+            (index, &files),
+            (&manifest.disks, args.only.is_none()),
+            vm,
+            caller,
+        )?;
+        return Ok(Restored {
+            backup: backup.clone(),
+            vm: Some(vm.clone()),
+            volumes,
+            lost: Vec::new(),
+            is_guessed,
+        });
     }
     let name = args
         .name

@@ -105,7 +105,7 @@ pub(super) fn definition(target: &Target, name: &str) -> Result<(String, BTreeSe
         .ok()
         .context("only the VMs of a cluster can be backed up")?;
     let detail = client.vm(name)?;
-    let mut spec = host::spec_of(&detail.definition)?;
+    let mut spec = host::without_inserted(&detail.definition, target)?;
     for (nic, assigned) in spec.networks.iter_mut().zip(detail.summary.nics) {
         nic.mac = nic.mac.take().or(assigned.mac);
     }

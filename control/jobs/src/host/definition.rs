@@ -6,14 +6,15 @@ use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use unibody_client::text;
-use unibody_client::vm_host::{NicLink, NicNeed, VmNeeds};
+use unibody_client::vm_host::{NicLink, NicNeed, VmChange, VmNeeds};
+use unibody_client::{Target, text};
 use unibody_state::{
-    FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS, Filter, VmRules,
+    FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS,
+    Filter, VmLabels, VmRules,
 };
 use unibody_vmm_adapter::guest::BUILT_IN;
 use unibody_vmm_adapter::spec::{Boot, Firmware, Machine, NetworkSpec};
-use unibody_vmm_adapter::{VmSpec, VmmKind};
+use unibody_vmm_adapter::{VmSpec, VmmKind, VolumeSpec};
 
 /// The definition of a VM.
 #[derive(Clone, Serialize, Deserialize)]
@@ -59,6 +60,13 @@ impl Definition {
             boot,
             networks,
             name: _,
+            notes: _,
+            tags: _,
+            protected: _,
+            agent: _,
+            freeze: _,
+            generation_id: _,
+            cdrom_drive: _,
             vcpus: _,
             cpu: _,
             memory: _,
@@ -83,6 +91,9 @@ impl Definition {
             cmdline: _,
             uefi: _,
             variables: _,
+            secure: _,
+            tpm: _,
+            order: _,
         } = boot;
         let Firmware {
             cloud_hypervisor,
@@ -111,6 +122,7 @@ impl Definition {
             mac,
             vhost,
             mtu: _,
+            model: _,
             addresses: _,
             allow: _,
         } in networks
@@ -124,6 +136,54 @@ impl Definition {
             );
         }
         all
+    }
+
+    /// See [`VmHost::amend`](unibody_client::vm_host::VmHost::amend).
+    pub(super) fn amend(mut self, change: &VmChange) -> Result<(VmNeeds, String), String> {
+        let (before, spec) = (self.spec.clone(), &mut self.spec);
+        match change {
+            VmChange::Vmm(name) => self.vmm = Some(name.parse()?),
+            VmChange::AddVolume(volume) => spec.volumes.push(VolumeSpec {
+                queues: queues(volume.queues, &before),
+                readonly: volume.readonly,
+                ..VolumeSpec::new(&volume.volume)
+            }),
+            VmChange::RemoveVolume(name) if spec.boot.variables.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) if spec.boot.tpm.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's TPM: to give that up, remove `tpm` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) => {
+                spec.volumes.retain(|volume| volume.name != *name);
+                spec.cdroms.retain(|cdrom| cdrom != name);
+            }
+            VmChange::Insert(..) if self.vmm == Some(VmmKind::CloudHypervisor) => {
+                return Err(format!(
+                    "Cloud Hypervisor has no CD-ROM drive: first run `unibody vm swap {} --to qemu`",
+                    spec.name
+                ));
+            }
+            VmChange::Insert(volume, keeps_all) => {
+                spec.cdroms.pop_if(|_| !keeps_all);
+                spec.cdroms.push(volume.clone());
+            }
+            VmChange::Rename(name) => {
+                // The guest keeps its host name.
+                if let Some(cloud_init) = &mut spec.cloud_init {
+                    cloud_init.hostname.get_or_insert_with(|| before.name.clone());
+                }
+                spec.name.clone_from(name);
+            }
+        }
+        spec.follow(&before);
+        spec.unplace();
+        spec.check().map_err(|error| text::chain(&error))?;
+        self.to_json()
     }
 
     /// What the VM needs, and the definition as JSON.
@@ -150,7 +210,25 @@ impl Definition {
             stays: !spec.balance,
         };
         let is_filtered = |nic: &NetworkSpec| !nic.addresses.is_empty() || nic.allow.is_some();
+        if let Some(key) = spec
+            .emulated_key()
+            .filter(|_| self.vmm == Some(VmmKind::CloudHypervisor))
+        {
+            return Err(format!(
+                "`{key}` needs QEMU: remove it, or do not choose Cloud Hypervisor"
+            ));
+        }
+        let labels = VmLabels {
+            tags: spec.tags.clone(),
+            protected: spec.protected,
+        };
+        let has_new_device =
+            spec.emulated_key().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
         let formats = [
+            (
+                FORMAT_WITH_GUESTS,
+                has_new_device || !spec.freeze || !spec.notes.is_empty() || labels != VmLabels::default(),
+            ),
             (
                 FORMAT_WITH_FILTERS,
                 spec.free_page_reporting || spec.networks.iter().any(|nic| nic.vhost || is_filtered(nic)),
@@ -174,10 +252,34 @@ impl Definition {
             ha: spec.ha,
             format: format.map_or(FORMAT_OLDEST, |(format, _)| format),
             rules,
+            labels,
         };
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         Ok((needs, text))
     }
+}
+
+/// The number of virtqueues for another volume of a VM: the requested one, otherwise the largest of its other volumes.
+pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
+    let most = spec.volumes.iter().map(|volume| volume.queues).max();
+    asked.or(most).unwrap_or(1)
+}
+
+/// The same as [`spec_of`], without the images that `vm insert` has put in. They are no part of backups and clones.
+pub(crate) fn without_inserted(definition: &serde_json::Value, target: &Target) -> anyhow::Result<VmSpec> {
+    let mut spec = spec_of(definition)?;
+    let volumes = if spec.cdroms.is_empty() {
+        Vec::new()
+    } else {
+        target.volumes()?
+    };
+    for volume in volumes
+        .iter()
+        .filter(|volume| volume.past.as_ref().is_some_and(|past| past.temporary))
+    {
+        spec.cdroms.retain(|cdrom| *cdrom != volume.name);
+    }
+    Ok(spec)
 }
 
 /// The specification in a definition as the API returns it. Its volumes have no sockets.

@@ -3,11 +3,15 @@
 //! A definition has what `unibody vm start` reads from a file, except for the sockets of volumes: they differ from node
 //! to node. `vmm` chooses the VMM; without it the first installed one is used.
 
+mod agents;
 mod boot;
 mod definition;
+mod drives;
 mod listing;
 mod memory;
 mod moves;
+mod node;
+mod quiesce;
 mod saver;
 mod services;
 mod variables;
@@ -17,18 +21,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use agents::Agents;
 use anyhow::Context;
 use definition::Definition;
-pub(crate) use definition::check;
-pub use definition::{definition, spec_of};
+pub(crate) use definition::{check, without_inserted};
+pub use definition::{definition, queues, spec_of};
 use listing::{Listed, Quiet};
 pub use memory::small_pages;
-use services::{Run, Services, note_file};
+use node::{Node, lock};
+use services::Services;
 use unibody_client::text::chain;
-use unibody_client::vm_host::{VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic, not_served};
+use unibody_client::vm_host::{
+    GuestReport, NodeVolumes, Quiesced, VmAct, VmChange, VmConsole, VmHost, VmMover, VmNeeds, VmNic,
+    not_served,
+};
 use unibody_vmm_adapter::migration::Frozen;
 use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
@@ -36,7 +45,7 @@ use unibody_vmm_adapter::{
 };
 pub(crate) use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
-/// How long the stop of a VM waits until its UEFI variables are saved, and the pause between two checks.
+/// How long the stop of a VM waits until its UEFI variables and TPM are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_PAUSE: Duration = Duration::from_millis(20);
 /// How long a node that stops waits for the end of its moves.
@@ -44,8 +53,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The control groups of VMMs.
 pub struct Scopes {
-    /// Puts the VMM with this process id into a group of its own.
-    pub enter: fn(&VmSpec, u32),
+    /// Puts the VMM with this process id into a group of its own, and its TPM if it has one.
+    pub enter: fn(&VmSpec, u32, Option<u32>),
     /// Limits the VM with this name and process id to so many percent of a core. Zero removes the limit.
     pub limit_cpu: fn(&str, u32, u32) -> Result<(), String>,
 }
@@ -54,6 +63,8 @@ pub struct Scopes {
 pub struct Host {
     root: RuntimeRoot,
     services: Services,
+    node: Arc<Node>,
+    agents: Arc<Agents>,
     /// The VMs that were paused when they were last seen.
     paused: Mutex<BTreeSet<String>>,
     /// What the last listing has found.
@@ -62,8 +73,6 @@ pub struct Host {
     quiet: Mutex<BTreeMap<String, Arc<Quiet>>>,
     /// The limits of VMs, in percent of a core.
     cpu_limits: Mutex<BTreeMap<String, u32>>,
-    /// Events that are not recorded yet, by VM.
-    events: Mutex<BTreeMap<String, String>>,
     /// Each start holds this for reading; see [`Host::block_starts`].
     starts: RwLock<()>,
     is_stopping: AtomicBool,
@@ -73,27 +82,29 @@ pub struct Host {
     scopes: Scopes,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Host {
     /// A host whose VMs have their files in `root`.
     pub fn new(root: RuntimeRoot) -> Self {
+        let node = Arc::new(Node {
+            root: root.clone(),
+            volumes: Default::default(),
+            events: Mutex::default(),
+        });
         Host {
-            services: Services::new(root.clone()),
+            services: Services::new(Arc::clone(&node)),
+            agents: Agents::new(Arc::clone(&node)),
+            node,
             root,
             paused: Mutex::default(),
             listed: Mutex::default(),
             quiet: Mutex::default(),
             cpu_limits: Mutex::default(),
-            events: Mutex::default(),
             starts: RwLock::default(),
             is_stopping: AtomicBool::new(false),
             frozen: Mutex::default(),
             memory: Mutex::default(),
             scopes: Scopes {
-                enter: |_, _| {},
+                enter: |_, _, _| {},
                 limit_cpu: |_, _, _| Err("the node has no control groups".into()),
             },
         }
@@ -128,7 +139,7 @@ impl Host {
     }
 
     fn is_moving(&self, name: &str) -> bool {
-        note_file(&self.root, name).exists()
+        self.node.is_moving(name)
     }
 
     /// The state of a VM's process. The VMM of a VM that moves is not asked, since it would not answer.
@@ -155,7 +166,7 @@ impl Host {
     fn enter_scope(&self, spec: &VmSpec, pid: u32) {
         // After a reboot of the machine, a VMM may have the process id of the last one.
         std::fs::remove_file(self.cpu_limit_file(&spec.name)).ok();
-        (self.scopes.enter)(spec, pid);
+        (self.scopes.enter)(spec, pid, self.root.tpm_process(&spec.name).map(|tpm| tpm.pid));
     }
 
     fn cpu_limit_file(&self, name: &str) -> PathBuf {
@@ -184,10 +195,16 @@ impl Host {
         self.root.spec(name).map_err(|error| chain(&error))
     }
 
+    fn shut_down(&self, vmm: &dyn Vmm, name: &str, patience: Timeout<'_>) -> Result<(), VmmError> {
+        // The agent has one connection, which a snapshot may be using.
+        drop(self.agents.keep_thawed(name));
+        vmm.stop(name, patience).map(drop)
+    }
+
     fn try_stop(&self, name: &str, patience: Duration, off: &AtomicBool) -> Result<(), VmmError> {
         match find(&self.root, name)? {
             Some(vmm) if patience.is_zero() => vmm.kill(name).map(drop),
-            Some(vmm) => vmm.stop(name, Timeout::cancellable(patience, off)).map(drop),
+            Some(vmm) => self.shut_down(&*vmm, name, Timeout::cancellable(patience, off)),
             None => Ok(()),
         }
     }
@@ -217,12 +234,6 @@ pub fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError>
 /// Whether a disk of a VM is read-only, if the VM has it.
 fn is_read_only(spec: &VmSpec, volume: &str) -> Option<bool> {
     Some(spec.volumes.iter().find(|disk| disk.name == volume)?.readonly)
-}
-
-/// The number of virtqueues for another volume of a VM: the requested one, otherwise the largest of its other volumes.
-pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
-    let most = spec.volumes.iter().map(|volume| volume.queues).max();
-    asked.or(most).unwrap_or(1)
 }
 
 fn socket_of(volumes: &[(String, PathBuf)], volume: &String) -> anyhow::Result<PathBuf> {
@@ -275,32 +286,7 @@ impl VmHost for Host {
     }
 
     fn amend(&self, definition: &str, change: &VmChange) -> Result<(VmNeeds, String), String> {
-        let mut definition = Definition::parse(definition)?;
-        let before = definition.spec.clone();
-        let like_others = queues(None, &definition.spec);
-        let volumes = &mut definition.spec.volumes;
-        match change {
-            VmChange::Vmm(name) => definition.vmm = Some(name.parse()?),
-            VmChange::AddVolume(volume) => volumes.push(VolumeSpec {
-                name: volume.volume.clone(),
-                socket: PathBuf::new(),
-                queues: volume.queues.unwrap_or(like_others),
-                readonly: volume.readonly,
-            }),
-            VmChange::RemoveVolume(name) if definition.spec.boot.variables.as_ref() == Some(name) => {
-                return Err(format!(
-                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
-                ));
-            }
-            VmChange::RemoveVolume(name) => {
-                volumes.retain(|volume| volume.name != *name);
-                definition.spec.cdroms.retain(|cdrom| cdrom != name);
-            }
-        }
-        definition.spec.follow(&before);
-        definition.spec.unplace();
-        definition.spec.check().map_err(|error| chain(&error))?;
-        definition.to_json()
+        Definition::parse(definition)?.amend(change)
     }
 
     fn start(
@@ -308,10 +294,13 @@ impl VmHost for Host {
         definition: &str,
         volumes: &[(String, PathBuf)],
         nics: &[VmNic],
-        instance: &dyn Fn(&str) -> u128,
+        generation: u64,
     ) -> Result<(), String> {
         let Definition { vmm, mut spec } = Definition::parse(definition)?;
         let _permit = self.starts.read().unwrap_or_else(PoisonError::into_inner);
+        spec.machine.generation = spec
+            .generation_id
+            .then(|| Machine::uuid_of(u128::from(generation) << 64 | u128::from(generation)));
         place(&mut spec, volumes, nics)?;
         // A move may have left its note before the VM was listed on this machine.
         self.end(&spec.name, !self.is_moving(&spec.name))?;
@@ -323,6 +312,8 @@ impl VmHost for Host {
             None => choose(&self.root, &spec, worker::needs_bios)
                 .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
         };
+        // If the note stays, the next listing reports that.
+        std::fs::remove_file(self.agents.note(&spec.name)).ok();
         self.admit(&spec)?;
         let start = || {
             let started = adapter.start(&spec)?;
@@ -336,12 +327,9 @@ impl VmHost for Host {
             }
             Ok(())
         };
-        let run = Run::New(variables::new_run(
-            spec.boot.variables.as_deref().map_or(0, instance),
-        ));
         let started = self
             .services
-            .start(&spec, |volume| socket_of(volumes, volume), run, start);
+            .start(&spec, |volume| socket_of(volumes, volume), None, start);
         self.start_ended(&spec.name, started.is_ok());
         started.map_err(|error| chain(&*error))
     }
@@ -355,6 +343,12 @@ impl VmHost for Host {
             std::thread::sleep(SAVE_PAUSE);
         }
         Ok(())
+    }
+
+    fn spec_of(&self, definition: &str) -> Result<serde_json::Value, String> {
+        let spec = spec_of(&serde_json::from_str(definition).unwrap_or_default());
+        spec.map(|spec| serde_json::json!(spec))
+            .map_err(|error| chain(&*error))
     }
 
     fn privileges(&self, definition: &str) -> Result<Vec<String>, String> {
@@ -373,11 +367,32 @@ impl VmHost for Host {
         is_read_only(&self.spec(name).ok()?, volume)
     }
 
+    fn connect(&self, volumes: Box<dyn NodeVolumes>) {
+        self.node.volumes.get_or_init(|| volumes);
+    }
+
+    fn report(&self, name: &str, definition: &str) -> GuestReport {
+        self.describe(name, definition).unwrap_or_default()
+    }
+
+    fn guest_with(&self, volume: &str) -> Option<String> {
+        self.listed_with(volume)
+    }
+
+    fn firmware(&self) -> Option<u32> {
+        lock(&self.listed).firmware?.1
+    }
+
+    fn quiesce(&self, name: &str, definition: &str) -> Option<Box<dyn Quiesced>> {
+        Some(self.prepare_snapshot(name, definition))
+    }
+
     fn give_users(&self) {
         self.root.give_users();
     }
 
-    fn renew_sockets(&self, name: &str) -> Result<(), String> {
+    fn renew_sockets(&self, name: &str, volume: &str) -> Result<(), String> {
+        self.services.reconnect(name, volume);
         let renewed = self.root.renew_sockets(name);
         self.disturb(name);
         renewed.map_err(|error| chain(&error))
@@ -398,6 +413,7 @@ impl VmHost for Host {
                 | VmAct::Kill
                 | VmAct::Stop { .. }
                 | VmAct::AddVolume(_)
+                | VmAct::Insert { .. }
                 | VmAct::RemoveVolume { .. } => Ok(serde_json::Value::Null),
                 VmAct::Pause | VmAct::Resume => {
                     Err(format!("VM {name} does not run: see `unibody vm status {name}`"))
@@ -418,6 +434,7 @@ impl VmHost for Host {
                 }
                 let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
                 process["volumes"] = volumes.collect();
+                process["cdroms"] = self.spec(name)?.cdroms.into();
                 let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
                 process["notices"] = notices.lines().collect();
                 return Ok(process);
@@ -431,8 +448,27 @@ impl VmHost for Host {
                 return Ok(checked.err().map(|error| chain(&error)).into());
             }
             VmAct::Kill => vmm.kill(name).map(drop),
-            VmAct::Stop { .. } => vmm.stop(name, patience).map(drop),
-            VmAct::Pause => vmm.pause(name).map(|()| self.set_paused(name, true)),
+            VmAct::Stop { .. } => self.shut_down(&*vmm, name, patience),
+            VmAct::Pause => {
+                self.services.check_disks(name).map_err(|error| chain(&*error))?;
+                vmm.pause(name).map(|()| self.set_paused(name, true))
+            }
+            VmAct::Insert { volume } if self.spec(name)?.cdroms.contains(volume) => Ok(()),
+            VmAct::Insert { volume } => {
+                let socket = std::path::absolute(socket.ok_or_else(|| not_served(volume))?)
+                    .map_err(|error| error.to_string())?;
+                let index = self
+                    .services
+                    .insert(name, socket)
+                    .map_err(|error| chain(&*error))?;
+                let inserted = self.root.insert(name, volume, index);
+                if !matches!(inserted, Ok(true)) {
+                    self.services
+                        .eject(name, volume)
+                        .map_err(|error| chain(&*error))?;
+                }
+                inserted.map(drop)
+            }
             VmAct::Resume => vmm.resume(name).map(|()| self.set_paused(name, false)),
             VmAct::AddVolume(volume) => {
                 let spec = self.spec(name)?;
@@ -442,10 +478,10 @@ impl VmHost for Host {
                 }
                 let socket = socket.ok_or_else(|| not_served(&volume.volume))?;
                 let volume = VolumeSpec {
-                    name: volume.volume.clone(),
                     socket: std::path::absolute(socket).map_err(|error| error.to_string())?,
                     queues: queues(volume.queues, &spec),
                     readonly: volume.readonly,
+                    ..VolumeSpec::new(&volume.volume)
                 };
                 vmm.add_volume(name, &volume)
             }
@@ -544,7 +580,7 @@ impl VmHost for Host {
     }
 
     fn take_events(&self) -> Vec<(String, String)> {
-        std::mem::take(&mut *lock(&self.events)).into_iter().collect()
+        std::mem::take(&mut *lock(&self.node.events))
     }
 
     fn kept(&self) -> Vec<String> {
@@ -554,6 +590,7 @@ impl VmHost for Host {
     fn forget(&self, name: &str) -> Result<(), String> {
         // The guest has ended, but its VMM may still be there.
         self.stop(name, Duration::ZERO, &AtomicBool::new(false))?;
+        self.services.forget(name);
         self.root.remove(name).map_err(|error| chain(&error))
     }
 

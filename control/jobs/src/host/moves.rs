@@ -1,7 +1,7 @@
-//! Sends and receives running VMs, with their CD-ROMs and UEFI variables.
+//! Sends and receives running VMs, with their drives, UEFI variables and TPMs.
 //!
-//! A guest keeps its run of the UEFI variables on the target, where QEMU writes their file when the guest goes on. Nothing is
-//! saved during a move, and the machine on which the guest does not go on deletes its file.
+//! A guest keeps the runs of its variables on the target, where their files are written by the time it goes on. The source saves
+//! them a last time while the guest is paused. The machine on which the guest does not go on deletes its files.
 
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,6 @@ use unibody_vmm_adapter::VmmError;
 use unibody_vmm_adapter::migration::{self, Copying, Frozen};
 
 use super::definition::Definition;
-use super::services::{Run, note_file};
 use super::{Host, lock, place, socket_of};
 
 /// The first line of an offer. The disk for cloud-init follows it.
@@ -23,6 +22,9 @@ struct Offer {
     vm: migration::Offer,
     /// The run of the UEFI variables.
     run: u64,
+    /// That of the TPM.
+    #[serde(default)]
+    tpm_run: u64,
 }
 
 fn remove(path: &Path) -> Result<(), String> {
@@ -60,25 +62,41 @@ impl VmMover for Host {
         migration::check_runs(&self.root, name).map_err(|error| chain(&error))?;
         let spec = self.spec(name)?;
         self.check_copy(&spec)?;
-        let disks = spec.volumes.iter().map(|volume| volume.name.clone()).collect();
+        self.services.check_disks(name).map_err(|error| chain(&*error))?;
+        let disks = spec.virtio_disks().map(|volume| volume.name.clone()).collect();
         Ok((Definition { vmm: None, spec }.to_json()?.0, disks))
     }
 
     fn begin(&self, name: &str, note: &[u8]) -> Result<(), String> {
         self.root.create(name).map_err(|error| chain(&error))?;
-        let file = note_file(&self.root, name);
+        if self.pid(name).is_none() {
+            remove(&self.agents.note(name))?;
+        }
+        let _thawed = self
+            .agents
+            .keep_thawed(name)
+            .ok_or("its file systems are frozen for a snapshot: try again")?;
+        let file = self.node.move_note(name);
         let new = file.with_extension("new");
         let written = std::fs::write(&new, note).and_then(|()| std::fs::rename(&new, &file));
         written.map_err(|error| format!("{} can not be written: {error}", file.display()))
     }
 
     fn note(&self, name: &str) -> Option<Vec<u8>> {
-        std::fs::read(note_file(&self.root, name)).ok()
+        std::fs::read(self.node.move_note(name)).ok()
     }
 
     fn offer(&self, name: &str) -> Result<Vec<u8>, String> {
+        let (run, tpm_run) = self.services.runs(name).map_err(|error| chain(&*error))?;
+        self.services.set_source(name, true);
+        // So the save in the pause seldom has anything to do.
+        self.services
+            .savers(name)
+            .iter()
+            .try_for_each(|saver| saver.save())?;
         let offer = Offer {
-            run: self.services.run(name).map_err(|error| chain(&*error))?,
+            run,
+            tpm_run,
             vm: self.step(name, |frozen| migration::offer(&self.root, name, frozen))?,
         };
         let line = serde_json::to_vec(&offer).map_err(|error| error.to_string())?;
@@ -103,7 +121,12 @@ impl VmMover for Host {
         };
         self.step(name, |frozen| {
             migration::send(&self.root, name, to, &copying, frozen)
-        })
+        })?;
+        // The target may fail before it has saved anything.
+        self.services
+            .savers(name)
+            .iter()
+            .try_for_each(|saver| saver.save())
     }
 
     fn receive(
@@ -115,8 +138,8 @@ impl VmMover for Host {
         from: &mut dyn Read,
     ) -> Result<(), String> {
         let mut parts = offer.splitn(2, |byte| *byte == b'\n');
-        let Offer { mut vm, run } =
-            serde_json::from_slice(parts.next().unwrap_or_default()).map_err(|error| {
+        let Offer { mut vm, run, tpm_run } = serde_json::from_slice(parts.next().unwrap_or_default())
+            .map_err(|error| {
                 format!(
                     "the description of the VM can not be read ({error}): run the same version on both nodes"
                 )
@@ -135,7 +158,7 @@ impl VmMover for Host {
         let loaded = self.services.start(
             &vm.spec,
             |volume| socket_of(volumes, volume),
-            Run::Moved(run),
+            Some((run, tpm_run)),
             load,
         );
         loaded.map_err(|error| chain(&*error))
@@ -147,11 +170,13 @@ impl VmMover for Host {
 
     fn end(&self, name: &str, ran_here_last: bool) -> Result<(), String> {
         lock(&self.frozen).remove(name);
+        self.services.set_source(name, false);
         if !ran_here_last {
             self.release_memory(name);
+            self.root.remove_tpm(name);
             remove(&self.root.uefi_variables(name))?;
         }
-        remove(&note_file(&self.root, name))
+        remove(&self.node.move_note(name))
     }
 
     fn is_stopping(&self) -> bool {

@@ -1,49 +1,43 @@
-//! What the node does for a VM while it runs: it serves the CD-ROMs and saves the UEFI variables.
+//! What the node does for a VM while it runs: it serves the SATA drives, and saves the UEFI variables and the TPM.
 //!
 //! The VMM outlives the node's process. So `services.json` in the VM's runtime directory tells the next process what to
-//! resume. Until then reads of CD-ROMs wait, and changed variables stay in their local file.
+//! resume. Until then requests to drives wait, and changed variables stay in their local files.
 
-use std::collections::BTreeMap;
-use std::os::unix::net::UnixListener;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::Builder;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use unibody_vmm_adapter::{RuntimeRoot, VmSpec, boot_id};
+use unibody_client::vm_host::not_served;
+use unibody_vmm_adapter::{VmSpec, boot_id};
 
+use super::drives::Server;
+use super::node::{Node, lock, volume_of};
 use super::saver::{Saver, Savers};
-use super::variables::{Job, NO_RUN, Step, is_same_instance};
+use super::variables::{Job, Kind, NO_RUN, Step, is_same_lineage, new_run};
 use super::worker;
 
-/// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// The file that exists while a VM moves from or to this machine.
-pub(super) fn note_file(root: &RuntimeRoot, name: &str) -> PathBuf {
-    root.path().join(name).join("move.json")
-}
-
-/// The run of the UEFI variables with which a VMM starts.
-#[derive(Clone, Copy)]
-pub(super) enum Run {
-    /// The guest boots.
-    New(u64),
-    /// The guest comes from another machine.
-    Moved(u64),
-}
+/// The runs of the UEFI variables and of the TPM.
+pub(super) type Runs = (u64, u64);
 
 /// The content of `services.json`.
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Plan {
-    /// The machine's boot. After a power loss the local file of variables may be incomplete.
+    /// The machine's boot. After a power loss the local files may be incomplete.
     boot: String,
     /// The sockets of the volumes that are CD-ROMs. That of an ejected one is empty.
     cdroms: Vec<PathBuf>,
+    /// The sockets and instances of the SATA disks.
+    disks: Vec<(PathBuf, u128)>,
     /// The socket of the volume with the UEFI variables, and the VM's run.
     variables: Option<(PathBuf, u64)>,
+    /// The same for the TPM.
+    tpm: Option<(PathBuf, u64)>,
+    /// The VM has ended, and these volumes have all that the local files have.
+    is_saved: bool,
 }
 
 /// The threads for one VM. They end when this is dropped.
@@ -51,221 +45,381 @@ struct Plan {
 struct Threads {
     /// The VM is being started, so it may have no process yet.
     is_starting: bool,
-    /// By the number of the drive.
-    cdroms: BTreeMap<usize, CdromServer>,
-    saver: Option<Saver>,
+    drives: Vec<Server>,
+    savers: Vec<Arc<Saver>>,
 }
 
 /// The services for all VMs of a node.
 pub(super) struct Services {
-    root: RuntimeRoot,
+    node: Arc<Node>,
     vms: Mutex<BTreeMap<String, Threads>>,
+    /// The VMs whose end this process has seen.
+    ended: Mutex<BTreeSet<String>>,
     savers: Savers,
 }
 
 impl Services {
-    pub(super) fn new(root: RuntimeRoot) -> Self {
+    pub(super) fn new(node: Arc<Node>) -> Self {
         Services {
-            root,
+            node,
             vms: Mutex::default(),
+            ended: Mutex::default(),
             savers: Savers::default(),
         }
     }
 
-    fn vms(&self) -> MutexGuard<'_, BTreeMap<String, Threads>> {
-        self.vms.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn plan_file(&self, name: &str) -> PathBuf {
-        self.root.path().join(name).join("services.json")
-    }
-
     fn plan(&self, name: &str) -> Result<Plan> {
-        match std::fs::read(self.plan_file(name)) {
+        match std::fs::read(self.node.file(name, "services.json")) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Plan::default()),
             read => Ok(serde_json::from_slice(&read?)?),
         }
     }
 
-    /// Starts the services of a VM that does not run, and then the VM by `start`. `socket` finds the socket of a volume.
+    fn write_plan(&self, name: &str, plan: &Plan) -> Result<()> {
+        let [new, file] = ["services.new", "services.json"].map(|file| self.node.file(name, file));
+        let written =
+            std::fs::write(&new, serde_json::to_vec(plan)?).and_then(|()| std::fs::rename(new, &file));
+        written.with_context(|| format!("{} can not be written", file.display()))
+    }
+
+    /// Starts the services of a VM that does not run, and then the VM by `start`. `socket` finds the socket of a volume. A guest
+    /// that comes from another machine has `runs`.
     pub(super) fn start<T>(
         &self,
         spec: &VmSpec,
         socket: impl Fn(&String) -> Result<PathBuf>,
-        run: Run,
+        runs: Option<Runs>,
         start: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let name = &spec.name;
-        let starting = Threads {
-            is_starting: true,
-            ..Threads::default()
-        };
-        let former = self.vms().insert(name.clone(), starting);
-        if let Some(saver) = former.and_then(|former| former.saver) {
-            saver.wait();
-        }
-        let threads = self.prepare(spec, socket, run).and_then(|()| self.spawn(name));
-        let outcome = threads.and_then(|threads| Ok((start()?, threads)));
-        let mut vms = self.vms();
+        let former = lock(&self.vms).insert(
+            name.clone(),
+            Threads {
+                is_starting: true,
+                ..Threads::default()
+            },
+        );
+        former
+            .into_iter()
+            .flat_map(|former| former.savers)
+            .for_each(|saver| saver.abandon());
+        let threads = self
+            .prepare(spec, socket, runs)
+            .and_then(|plan| self.spawn(name, plan));
+        let outcome =
+            threads.and_then(
+                |threads| match (start(), threads.drives.iter().find_map(Server::trouble)) {
+                    (Err(error), Some(cause)) => Err(error.context(cause)),
+                    (started, _) => Ok((started?, threads)),
+                },
+            );
+        let mut vms = lock(&self.vms);
         vms.remove(name);
+        // The files of a start that has failed are not saved.
+        lock(&self.ended).insert(name.clone());
         let (started, threads) = outcome?;
         vms.insert(name.clone(), threads);
         Ok(started)
     }
 
-    /// Stops serving a volume as a CD-ROM, since another VM may get it.
-    pub(super) fn eject(&self, name: &str, volume: &str) -> Result<()> {
-        let (mut vms, mut plan, file) = (self.vms(), self.plan(name)?, self.plan_file(name));
-        let Some(drive) = plan
+    /// Serves a volume as a CD-ROM of a running VM. Returns the index of its socket.
+    pub(super) fn insert(&self, name: &str, volume: PathBuf) -> Result<usize> {
+        self.eject(name, volume_of(&volume))?;
+        self.resume(name)?;
+        let (mut vms, mut plan) = (lock(&self.vms), self.plan(name)?);
+        let index = plan
             .cdroms
             .iter()
-            .position(|socket| socket.file_stem() == Some(volume.as_ref()))
-        else {
-            return Ok(());
-        };
-        plan.cdroms[drive].clear();
-        if let Some(threads) = vms.get_mut(name) {
-            threads.cdroms.remove(&drive);
-        }
-        std::fs::write(file.with_extension("new"), serde_json::to_vec(&plan)?)?;
-        Ok(std::fs::rename(file.with_extension("new"), file)?)
+            .take_while(|socket| !socket.as_os_str().is_empty())
+            .count();
+        plan.cdroms
+            .resize(plan.cdroms.len().max(index + 1), PathBuf::new());
+        plan.cdroms[index].clone_from(&volume);
+        self.write_plan(name, &plan)?;
+        let server = Server::start(
+            &self.node,
+            name,
+            &self.node.root.cdrom_socket(name, index),
+            volume,
+            None,
+        )?;
+        vms.get_mut(name).context("the VM has ended")?.drives.push(server);
+        Ok(index)
     }
 
-    /// The run of a VM's UEFI variables.
-    pub(super) fn run(&self, name: &str) -> Result<u64> {
-        Ok(self.plan(name)?.variables.map_or(NO_RUN, |(_, run)| run))
+    /// Stops serving a volume as a CD-ROM, since another VM may get it.
+    pub(super) fn eject(&self, name: &str, volume: &str) -> Result<()> {
+        let (mut vms, mut plan) = (lock(&self.vms), self.plan(name)?);
+        let Some(socket) = plan.cdroms.iter_mut().find(|socket| volume_of(socket) == volume) else {
+            return Ok(());
+        };
+        socket.clear();
+        if let Some(threads) = vms.get_mut(name) {
+            threads.drives.retain(|drive| drive.volume() != volume);
+        }
+        self.write_plan(name, &plan)
+    }
+
+    /// A volume has a new export.
+    pub(super) fn reconnect(&self, name: &str, volume: &str) {
+        let vms = lock(&self.vms);
+        let drives = vms.get(name).into_iter().flat_map(|threads| &threads.drives);
+        drives
+            .filter(|drive| drive.volume() == volume)
+            .for_each(Server::end_worker);
+    }
+
+    /// Refuses a VM with a SATA disk that is not served as its guest knows it. QEMU would hang if it were to stop that guest.
+    pub(super) fn check_disks(&self, name: &str) -> Result<()> {
+        if let Some(why) = lock(&self.vms)
+            .get(name)
+            .and_then(|threads| threads.drives.iter().find_map(Server::trouble))
+        {
+            anyhow::bail!(why);
+        }
+        for (socket, instance) in self.plan(name)?.disks {
+            anyhow::ensure!(
+                self.node.instance(volume_of(&socket)) == Some(instance),
+                not_served(volume_of(&socket))
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn runs(&self, name: &str) -> Result<Runs> {
+        let plan = self.plan(name)?;
+        Ok([plan.variables, plan.tpm]
+            .map(|kept| kept.map_or(NO_RUN, |(_, run)| run))
+            .into())
+    }
+
+    pub(super) fn savers(&self, name: &str) -> Vec<Arc<Saver>> {
+        lock(&self.vms)
+            .get(name)
+            .map(|threads| threads.savers.clone())
+            .unwrap_or_default()
+    }
+
+    /// Says whether the VM is moving off this machine.
+    pub(super) fn set_source(&self, name: &str, is_source: bool) {
+        self.savers(name)
+            .iter()
+            .for_each(|saver| saver.is_source.store(is_source, Ordering::Relaxed));
+    }
+
+    /// A drive that is not served, or a file that is not saved.
+    pub(super) fn trouble(&self, name: &str) -> Option<String> {
+        let vms = lock(&self.vms);
+        let Threads { drives, savers, .. } = vms.get(name)?;
+        drives
+            .iter()
+            .find_map(Server::trouble)
+            .or_else(|| savers.iter().find_map(|saver| saver.trouble()))
     }
 
     /// Whether [`Services::start`] is in progress for a VM.
     pub(super) fn is_starting(&self, name: &str) -> bool {
-        self.vms().get(name).is_some_and(|threads| threads.is_starting)
+        lock(&self.vms)
+            .get(name)
+            .is_some_and(|threads| threads.is_starting)
     }
 
-    /// Fetches the UEFI variables and writes the plan.
-    fn prepare(&self, spec: &VmSpec, socket: impl Fn(&String) -> Result<PathBuf>, run: Run) -> Result<()> {
-        let name = &spec.name;
-        self.root.create(name)?;
-        let mut plan = Plan {
+    fn job(&self, name: &str, kind: Kind, (volume, run): (PathBuf, u64), step: Step) -> Job {
+        let root = &self.node.root;
+        let file = if kind == Kind::Tpm {
+            root.tpm_state(name)
+        } else {
+            root.uefi_variables(name)
+        };
+        Job {
+            volume,
+            file,
+            kind,
+            run,
+            step,
+        }
+    }
+
+    /// Begins a run of variables, and fetches them unless the local file is newer.
+    fn fetch(&self, name: &str, kind: Kind, socket: PathBuf) -> Result<(PathBuf, u64)> {
+        let (volume, boot) = (volume_of(&socket), boot_id()?);
+        let lineage = self
+            .node
+            .volumes
+            .get()
+            .and_then(|volumes| volumes.lineage(name, volume));
+        let lineage = lineage.with_context(|| not_served(volume))?;
+        let file_run = self.plan(name).ok().and_then(|last| {
+            match if kind == Kind::Tpm {
+                last.tpm
+            } else {
+                last.variables
+            } {
+                Some((_, run)) => {
+                    (!last.is_saved && last.boot == boot && is_same_lineage(run, lineage)).then_some(run)
+                }
+                None => (kind == Kind::Uefi).then_some(NO_RUN),
+            }
+        });
+        if kind == Kind::Tpm {
+            self.node.root.prepare_tpm(name, file_run.is_some())?;
+        }
+        let job = self.job(
+            name,
+            kind,
+            (socket.clone(), new_run(lineage)),
+            Step::Restore { file_run },
+        );
+        worker::copy_variables(&job)
+            .with_context(|| format!("the {} can not be read from volume {volume}", kind.words()))?;
+        Ok((job.volume, job.run))
+    }
+
+    /// Fetches the variables and writes the plan.
+    fn prepare(
+        &self,
+        spec: &VmSpec,
+        socket: impl Fn(&String) -> Result<PathBuf>,
+        runs: Option<Runs>,
+    ) -> Result<Plan> {
+        let (name, boot) = (&spec.name, &spec.boot);
+        self.node.root.create(name)?;
+        let begin = |volume: &String, kind| match (runs, kind) {
+            (None, _) => self.fetch(name, kind, socket(volume)?),
+            (Some((_, run)), Kind::Tpm) => {
+                self.node.root.prepare_tpm(name, false)?;
+                Ok((socket(volume)?, run))
+            }
+            (Some((run, _)), _) => Ok((socket(volume)?, run)),
+        };
+        let instance = |volume: &str| self.node.instance(volume).with_context(|| not_served(volume));
+        let uefi = if boot.secure { Kind::Secure } else { Kind::Uefi };
+        let plan = Plan {
             boot: boot_id()?,
             cdroms: spec.cdroms.iter().map(&socket).collect::<Result<_>>()?,
-            variables: None,
+            disks: spec
+                .sata_disks()
+                .map(|disk| Ok((disk.socket.clone(), instance(&disk.name)?)))
+                .collect::<Result<_>>()?,
+            variables: boot
+                .variables
+                .as_ref()
+                .map(|volume| begin(volume, uefi))
+                .transpose()?,
+            tpm: boot
+                .tpm
+                .as_ref()
+                .map(|volume| begin(volume, Kind::Tpm))
+                .transpose()?,
+            is_saved: false,
         };
-        if let (Some(volume), Run::Moved(run)) = (&spec.boot.variables, run) {
-            plan.variables = Some((socket(volume)?, run));
-        } else if let (Some(volume), Run::New(run)) = (&spec.boot.variables, run) {
-            let file_run = self.plan(name).ok().and_then(|last| match last.variables {
-                Some((_, old)) => (last.boot == plan.boot && is_same_instance(old, run)).then_some(old),
-                None => Some(NO_RUN),
-            });
-            let job = Job {
-                volume: socket(volume)?,
-                file: self.root.uefi_variables(name),
-                run,
-                step: Step::Restore { file_run },
-            };
-            worker::copy_variables(&job)
-                .with_context(|| format!("the UEFI variables can not be read from volume {volume}"))?;
-            plan.variables = Some((job.volume, job.run));
-        }
-        let file = self.plan_file(name);
-        std::fs::write(&file, serde_json::to_vec(&plan)?)
-            .with_context(|| format!("{} can not be written", file.display()))
+        self.write_plan(name, &plan).map(|()| plan)
     }
 
-    fn spawn(&self, name: &str) -> Result<Threads> {
-        let plan = self.plan(name)?;
-        let mut threads = Threads::default();
-        for (index, volume) in plan.cdroms.into_iter().enumerate() {
-            if volume.as_os_str().is_empty() {
-                continue;
-            }
-            let path = self.root.cdrom_socket(name, index);
-            threads
-                .cdroms
-                .insert(index, CdromServer::start(name.to_owned(), &path, volume)?);
-            self.root.admit(name, &path)?;
-        }
-        if let Some((volume, run)) = plan.variables {
-            let job = Job {
+    fn spawn(&self, name: &str, plan: Plan) -> Result<Threads> {
+        let (node, mut threads) = (&self.node, Threads::default());
+        for (index, volume) in plan
+            .cdroms
+            .into_iter()
+            .enumerate()
+            .filter(|(_, volume)| !volume.as_os_str().is_empty())
+        {
+            threads.drives.push(Server::start(
+                node,
+                name,
+                &node.root.cdrom_socket(name, index),
                 volume,
-                file: self.root.uefi_variables(name),
-                run,
-                step: Step::Save,
-            };
-            threads.saver = Some(self.savers.add(name, job, note_file(&self.root, name))?);
+                None,
+            )?);
+        }
+        for (index, (volume, instance)) in plan.disks.into_iter().enumerate() {
+            threads.drives.push(Server::start(
+                node,
+                name,
+                &node.root.sata_socket(name, index),
+                volume,
+                Some(instance),
+            )?);
+        }
+        for (kind, kept) in [(Kind::Uefi, plan.variables), (Kind::Tpm, plan.tpm)] {
+            let saver = kept.map(|kept| {
+                self.savers
+                    .add(node, name, self.job(name, kind, kept, Step::Save))
+            });
+            threads.savers.extend(saver.transpose()?);
         }
         Ok(threads)
     }
 
-    /// Resumes the services of a running VM that an earlier process of the node has started. After a failure the next
-    /// call tries again. Returns whether they run.
-    pub(super) fn resume(&self, name: &str) -> bool {
-        let mut vms = self.vms();
+    /// Resumes the services of a running VM that an earlier process of the node has started.
+    pub(super) fn resume(&self, name: &str) -> Result<()> {
+        let mut vms = lock(&self.vms);
         if !vms.contains_key(name) {
-            match self.spawn(name) {
-                Ok(threads) => drop(vms.insert(name.to_owned(), threads)),
-                Err(error) => tracing::warn!(
-                    vm = name,
-                    "VM {name}: its CD-ROMs and UEFI variables are not served: {error:#}"
-                ),
-            }
+            vms.insert(name.to_owned(), self.spawn(name, self.plan(name)?)?);
         }
-        vms.contains_key(name)
+        Ok(())
+    }
+
+    /// The savers of a VM that has ended while no process of the node ran.
+    fn left_over(&self, name: &str) -> Option<Threads> {
+        let plan = self
+            .plan(name)
+            .ok()
+            .filter(|plan| !plan.is_saved && boot_id().is_ok_and(|boot| boot == plan.boot))?;
+        self.spawn(
+            name,
+            Plan {
+                cdroms: Vec::new(),
+                disks: Vec::new(),
+                ..plan
+            },
+        )
+        .ok()
     }
 
     /// Ends the services of a VM whose process has ended. Returns false while its variables are still being saved.
     pub(super) fn end(&self, name: &str) -> bool {
-        let mut vms = self.vms();
+        let mut vms = lock(&self.vms);
         // The VM may have been started again since the caller looked.
-        let has_ended =
-            |threads: &&mut Threads| !threads.is_starting && matches!(self.root.running(name), Ok(None));
-        let Some(threads) = vms.get_mut(name).filter(has_ended) else {
+        if vms
+            .get(name)
+            .map_or_else(|| lock(&self.ended).contains(name), |threads| threads.is_starting)
+            || !matches!(self.node.root.running(name), Ok(None))
+        {
             return true;
-        };
-        let is_saved = threads.saver.as_ref().is_none_or(Saver::finish);
-        if is_saved {
-            vms.remove(name);
         }
-        is_saved
+        let is_late = !vms.contains_key(name);
+        let threads = vms
+            .entry(name.to_owned())
+            .or_insert_with(|| self.left_over(name).unwrap_or_default());
+        threads.drives.clear();
+        let outcomes = Vec::from_iter(threads.savers.iter().map(|saver| saver.finish(is_late)));
+        if outcomes.contains(&None) {
+            return false;
+        }
+        if !outcomes.is_empty() && !outcomes.contains(&Some(false)) {
+            // Without the mark, the same files are only saved again.
+            self.plan(name)
+                .and_then(|plan| {
+                    self.write_plan(
+                        name,
+                        &Plan {
+                            is_saved: true,
+                            ..plan
+                        },
+                    )
+                })
+                .ok();
+            self.node.root.remove_tpm(name);
+        }
+        vms.remove(name);
+        lock(&self.ended).insert(name.to_owned());
+        true
     }
-}
 
-/// Accepts QEMU's connections to one CD-ROM, until it is dropped.
-struct CdromServer(Arc<UnixListener>);
-
-impl CdromServer {
-    fn start(name: String, path: &Path, volume: PathBuf) -> Result<Self> {
-        // If the old socket cannot be removed, the next line reports that.
-        std::fs::remove_file(path).ok();
-        let listener =
-            UnixListener::bind(path).with_context(|| format!("{} can not be created", path.display()))?;
-        let listener = Arc::new(listener);
-        let server = CdromServer(Arc::clone(&listener));
-        Builder::new().name("cdrom".into()).spawn(move || {
-            for client in listener.incoming() {
-                let served = match client {
-                    // A connection that was queued before the server was dropped.
-                    Ok(_) if Arc::strong_count(&listener) == 1 => return,
-                    Ok(client) => worker::serve_cdrom(&volume, client),
-                    // The server was dropped.
-                    Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => return,
-                    Err(error) => Err(error.into()),
-                };
-                if let Err(error) = served {
-                    tracing::warn!(
-                        vm = name,
-                        "VM {name}: a CD-ROM is not served at the moment: {error:#}"
-                    );
-                    std::thread::sleep(PAUSE);
-                }
-            }
-        })?;
-        Ok(server)
-    }
-}
-
-impl Drop for CdromServer {
-    fn drop(&mut self) {
-        rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both).ok();
+    /// The VM was deleted.
+    pub(super) fn forget(&self, name: &str) {
+        self.node.root.remove_tpm(name);
+        lock(&self.ended).remove(name);
     }
 }

@@ -90,7 +90,23 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         cloud_init,
         volumes: _,
         networks: _,
+        notes,
+        tags,
+        protected,
+        agent,
+        freeze,
+        generation_id,
+        cdrom_drive,
     } = one;
+    assert!(
+        !notes.is_empty()
+            && !tags.is_empty()
+            && protected
+            && agent
+            && !freeze
+            && generation_id
+            && cdrom_drive
+    );
     assert!(!ha && display && free_page_reporting && !cdroms.is_empty() && !publish.is_empty());
     assert!(cpu.is_some() && !nodes.is_empty() && apart.is_some() && order.is_some() && !balance);
     let cloud_init = cloud_init.unwrap();
@@ -273,6 +289,6 @@ fn a_machine_says_what_it_lacks() {
 #[test]
 fn a_vm_does_not_start_without_its_volumes() {
     let (_, definition) = host().check(TEXT).unwrap();
-    let error = host().start(&definition, &[], &[], &|_| 0).unwrap_err();
+    let error = host().start(&definition, &[], &[], 0).unwrap_err();
     assert!(error.contains("volume root"), "{error}");
 }

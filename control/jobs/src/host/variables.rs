@@ -1,4 +1,4 @@
-//! Copies the UEFI variables of a VM between QEMU's local file and a volume.
+//! Copies the UEFI variables or the TPM's state of a VM between a local file and a volume. Both are called variables here.
 //!
 //! The volume has two slots of 2 MiB. A slot holds one record: magic (8 bytes), CRC-32C of the rest (4), length of the
 //! variables (4), sequence number (8), run (8), variables. Numbers are little-endian.
@@ -11,20 +11,48 @@
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::BLOCK;
 
 use crate::volume_io::Client;
 
-const MAGIC: [u8; 8] = *b"UBUEFI01";
 const SLOT_BYTES: usize = 2 << 20;
-/// Size of a volume for UEFI variables.
+/// Size of a volume for variables.
 pub(crate) const VOLUME_BYTES: usize = 2 * SLOT_BYTES;
+
+/// What a volume keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Uefi,
+    /// UEFI variables that began with the keys for Secure Boot. They also serve without it.
+    Secure,
+    Tpm,
+}
+
+impl Kind {
+    fn magic(self) -> &'static [u8; 8] {
+        match self {
+            Kind::Uefi => b"UBUEFI01",
+            Kind::Secure => b"UBUEFIS1",
+            Kind::Tpm => b"UBTPM201",
+        }
+    }
+
+    /// What messages call it.
+    pub(super) fn words(self) -> &'static str {
+        if self == Kind::Tpm {
+            "TPM state"
+        } else {
+            "UEFI variables"
+        }
+    }
+}
 
 /// One copy between the file and the volume.
 #[derive(Clone, Serialize, Deserialize)]
@@ -32,6 +60,7 @@ pub(super) struct Job {
     /// The volume's socket.
     pub(super) volume: PathBuf,
     pub(super) file: PathBuf,
+    pub(super) kind: Kind,
     /// Identifies one start of the VM.
     pub(super) run: u64,
     pub(super) step: Step,
@@ -48,17 +77,18 @@ pub(super) enum Step {
 /// The run of a blank volume, and of a file from a VM that had no volume for its variables.
 pub(super) const NO_RUN: u64 = 0;
 
-/// Draws a run. Its lower half is that of the volume's instance, so it goes with the guest when that moves.
-pub(super) fn new_run(instance: u128) -> u64 {
-    RandomState::new().hash_one(instance) << 32 | u64::from(instance as u32)
+/// Draws a run. Its lower half is that of the volume's lineage, so it goes with the guest when that moves.
+pub(super) fn new_run(lineage: u64) -> u64 {
+    RandomState::new().hash_one(lineage) << 32 | u64::from(lineage as u32)
 }
 
-/// Whether the volume was not restored between the starts of two runs.
-pub(super) fn is_same_instance(run: u64, other: u64) -> bool {
-    run as u32 == other as u32
+/// Whether a volume with this lineage was not restored since the start of a run.
+pub(super) fn is_same_lineage(run: u64, lineage: u64) -> bool {
+    run as u32 == lineage as u32
 }
 
 struct Record {
+    kind: Kind,
     sequence: u64,
     run: u64,
     /// Empty until the VM has run.
@@ -75,18 +105,22 @@ impl Record {
             &self.variables,
         ]
         .concat();
-        let mut bytes = [&MAGIC[..], &crc32c(&body).to_le_bytes(), &body].concat();
+        let mut bytes = [&self.kind.magic()[..], &crc32c(&body).to_le_bytes(), &body].concat();
         bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
         bytes
     }
 
     fn decode(slot: &[u8]) -> Option<Self> {
-        let (checksum, body) = slot.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        let kind = [Kind::Uefi, Kind::Secure, Kind::Tpm]
+            .into_iter()
+            .find(|kind| slot.starts_with(kind.magic()))?;
+        let (checksum, body) = slot.strip_prefix(kind.magic())?.split_first_chunk()?;
         let (length, rest) = body.split_first_chunk()?;
         let (sequence, rest) = rest.split_first_chunk()?;
         let (run, rest) = rest.split_first_chunk()?;
         let (variables, unused) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         (crc32c(&body[..body.len() - unused.len()]) == u32::from_le_bytes(*checksum)).then(|| Record {
+            kind,
             sequence: u64::from_le_bytes(*sequence),
             run: u64::from_le_bytes(*run),
             variables: variables.to_vec(),
@@ -94,8 +128,8 @@ impl Record {
     }
 }
 
-/// Carries out a job.
-pub(super) fn run(job: &Job) -> Result<()> {
+/// Carries out a job. Returns false if nothing was saved, because the volume belongs to another run by now.
+pub(super) fn run(job: &Job) -> Result<bool> {
     let mut client = Client::connect(&job.volume, 2, VOLUME_BYTES)?;
     ensure!(
         client.capacity() >= VOLUME_BYTES as u64,
@@ -117,7 +151,7 @@ pub(super) fn run(job: &Job) -> Result<()> {
 }
 
 /// Carries out a job on a volume with this `content`. `write` changes the volume durably.
-fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result<()>) -> Result<()> {
+fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result<()>) -> Result<bool> {
     let mut store = |record: &Record| {
         let bytes = record.encode();
         ensure!(
@@ -126,14 +160,18 @@ fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result
         );
         write((record.sequence % 2) as usize * SLOT_BYTES, &bytes)
     };
-    let records = content.chunks(SLOT_BYTES).filter_map(Record::decode);
+    let records = content
+        .chunks(SLOT_BYTES)
+        .filter_map(Record::decode)
+        .filter(|record| (record.kind == Kind::Tpm) == (job.kind == Kind::Tpm));
     let newest = match records.max_by_key(|record| record.sequence) {
         Some(newest) => newest,
         // The start wrote a record, so this is another volume that has got the same name.
-        None if matches!(job.step, Step::Save) => return Ok(()),
+        None if matches!(job.step, Step::Save) => return Ok(false),
         None if content.iter().all(|byte| *byte == 0) => {
             // This record is one block, so it is written completely or not at all.
             let first = Record {
+                kind: job.kind,
                 sequence: 0,
                 run: NO_RUN,
                 variables: Vec::new(),
@@ -141,17 +179,29 @@ fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result
             store(&first)?;
             first
         }
-        None => bail!("the volume holds other data: name a new, empty volume in `boot.variables`"),
+        None => bail!("the volume holds other data: name a new, empty volume in the definition"),
     };
+    let kind = if newest.variables.is_empty() && !matches!(job.step, Step::Save) {
+        job.kind
+    } else {
+        newest.kind
+    };
+    ensure!(
+        job.kind != Kind::Secure || kind == Kind::Secure,
+        "they were created without the keys for Secure Boot, which would enforce nothing: name a new volume of 4M in `boot.variables`, or remove `secure`"
+    );
     let variables = match job.step {
-        Step::Save if newest.run != job.run => return Ok(()),
+        Step::Save if newest.run != job.run => return Ok(false),
         Step::Save => match read(&job.file)? {
             Some(variables) if variables != newest.variables => variables,
-            _ => return Ok(()),
+            _ => return Ok(true),
         },
-        Step::Restore { file_run } => match read(&job.file)? {
-            // The VM ran here last, and may have changed the file while the node was down.
-            Some(variables) if file_run == Some(newest.run) => variables,
+        // If the VM ran here last, it may have changed the file while the node was down.
+        Step::Restore { file_run } => match (file_run == Some(newest.run) && kind == newest.kind)
+            .then(|| read(&job.file))
+            .transpose()?
+        {
+            Some(Some(variables)) => variables,
             _ => {
                 replace(&job.file, &newest.variables)
                     .with_context(|| format!("{} can not be written", job.file.display()))?;
@@ -160,10 +210,26 @@ fn copy(job: &Job, content: &[u8], mut write: impl FnMut(usize, &[u8]) -> Result
         },
     };
     store(&Record {
+        kind,
         sequence: newest.sequence.wrapping_add(1),
         run: job.run,
         variables,
     })
+    .map(|()| true)
+}
+
+/// Reads a file that a confined process may have replaced by anything.
+fn read_once(file: &Path) -> std::io::Result<Vec<u8>> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let (file, mut content) = (
+        fs::File::from(rustix::fs::open(file, flags, Mode::empty())?),
+        Vec::new(),
+    );
+    let meta = file.metadata()?;
+    match meta.is_file() && file.take(SLOT_BYTES as u64).read_to_end(&mut content)? > 0 {
+        true => Ok(content),
+        false => Err(std::io::Error::other("it is empty, or not a regular file")),
+    }
 }
 
 /// The content of the file at one moment. The firmware recovers from such a state as from a power loss.
@@ -171,7 +237,7 @@ fn read(file: &Path) -> Result<Option<Vec<u8>>> {
     const ATTEMPTS: u32 = 100;
     let mut last = None;
     for _ in 0..ATTEMPTS {
-        let content = match fs::read(file) {
+        let content = match read_once(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             other => Some(other.with_context(|| format!("{} can not be read", file.display()))?),
         };
@@ -204,10 +270,22 @@ mod tests {
     const RESTORE: Step = Step::Restore { file_run: None };
 
     /// Carries out a job on a volume in memory. Only those blocks of a write arrive whose bit is set in `blocks`.
-    fn apply(volume: &mut [u8], file: &Path, run: u64, step: Step, blocks: u8) -> Result<()> {
+    fn apply(volume: &mut [u8], file: &Path, run: u64, step: Step, blocks: u8) -> Result<bool> {
+        apply_as(Kind::Uefi, volume, file, run, step, blocks)
+    }
+
+    fn apply_as(
+        kind: Kind,
+        volume: &mut [u8],
+        file: &Path,
+        run: u64,
+        step: Step,
+        blocks: u8,
+    ) -> Result<bool> {
         let job = Job {
             volume: PathBuf::new(),
             file: file.into(),
+            kind,
             run,
             step,
         };
@@ -260,6 +338,53 @@ mod tests {
         fs::write(&here, "of the replaced process").unwrap();
         step(&here, 2, Step::Save);
         assert_eq!(step(&here, 4, Step::Restore { file_run: Some(2) }), "unsaved");
+    }
+
+    #[test]
+    fn a_volume_serves_only_its_kind_and_keeps_its_magic() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a");
+        for (made, magic, serves) in [
+            (Kind::Uefi, "UBUEFI01", [true, false, false]),
+            (Kind::Secure, "UBUEFIS1", [true, true, false]),
+            (Kind::Tpm, "UBTPM201", [false, false, true]),
+        ] {
+            let mut volume = vec![0; VOLUME_BYTES];
+            apply_as(made, &mut volume, &file, 1, RESTORE, !0).unwrap();
+            fs::write(&file, "state").unwrap();
+            apply_as(made, &mut volume, &file, 1, Step::Save, !0).unwrap();
+            let stored = b"\x05\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0state";
+            assert!(volume.starts_with(&[magic.as_bytes(), &crc32c(stored).to_le_bytes(), stored].concat()));
+            assert_eq!(
+                [Kind::Uefi, Kind::Secure, Kind::Tpm].map(|kind| apply_as(
+                    kind,
+                    &mut volume,
+                    &file,
+                    2,
+                    RESTORE,
+                    !0
+                )
+                .is_ok()),
+                serves
+            );
+        }
+    }
+
+    #[test]
+    fn a_link_or_an_empty_file_is_not_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, empty, secret] = ["a", "b", "c"].map(|name| dir.path().join(name));
+        let mut volume = vec![0; VOLUME_BYTES];
+        apply(&mut volume, &link, 1, RESTORE, !0).unwrap();
+        fs::write(&secret, "of the node")
+            .and_then(|()| fs::write(&empty, ""))
+            .unwrap();
+        std::os::unix::fs::symlink(secret, &link).unwrap();
+        assert!(
+            [link, empty]
+                .iter()
+                .all(|file| apply(&mut volume, file, 1, Step::Save, !0).is_err())
+        );
     }
 
     #[test]

@@ -4,57 +4,101 @@
 //! the node does not use it in its own process. A worker ends when the node does.
 
 use std::ffi::OsStr;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use unibody_client::child;
-use unibody_vmm_adapter::VolumeSpec;
+use unibody_vmm_adapter::{VolumeSpec, confine_self};
 
 use super::variables;
 use super::variables::Job;
-use crate::image;
+use crate::caller::Caller;
+use crate::nbd::{self, Offer};
 
-/// Serves one connection of QEMU to a CD-ROM, and returns when it has ended.
-pub(super) fn serve_cdrom(volume: &Path, client: UnixStream) -> Result<()> {
-    call("cdrom", volume.as_os_str(), OwnedFd::from(client).into()).map(drop)
+/// Serves one connection of QEMU to a drive, and returns when it has ended. `admit` is called when the worker has connected to the
+/// volume. It gets the socket with which the worker ends. Only a failure before that is an error.
+pub(super) fn serve_drive(
+    volume: &Path,
+    is_disk: bool,
+    client: UnixStream,
+    admit: impl FnOnce(UnixStream) -> Result<()>,
+) -> Result<()> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    let child = spawn(
+        if is_disk { "disk" } else { "cdrom" },
+        volume.as_os_str(),
+        OwnedFd::from(theirs).into(),
+        OwnedFd::from(client).into(),
+    )?;
+    let has_connected = ours.read_exact(&mut [0]).is_ok();
+    let admitted = has_connected.then(|| admit(ours.try_clone()?).and_then(|()| Ok(ours.write_all(&[0])?)));
+    if !matches!(admitted, Some(Ok(()))) {
+        ours.shutdown(std::net::Shutdown::Both).ok();
+    }
+    let error = child::error_of(&child.wait_with_output()?);
+    if let (Some(Ok(())), Some(why)) = (&admitted, &error) {
+        tracing::warn!("the worker for {} has ended: {why}", volume.display());
+    }
+    admitted.unwrap_or_else(|| bail!(error.unwrap_or_default()))
 }
 
-/// Carries out a job on UEFI variables.
-pub(super) fn copy_variables(job: &Job) -> Result<()> {
-    call("variables", serde_json::to_string(job)?.as_ref(), Stdio::null()).map(drop)
+/// Carries out a job on variables. See [`variables::run`].
+pub(super) fn copy_variables(job: &Job) -> Result<bool> {
+    call("variables", serde_json::to_string(job)?.as_ref())
 }
 
 /// Whether a disk can be booted only by a BIOS. One that cannot be read is left to the start of the VM.
 pub fn needs_bios(disk: &VolumeSpec) -> bool {
-    call("needs-bios", disk.socket.as_os_str(), Stdio::piped()).is_ok_and(|said| said == b"true\n")
+    call("needs-bios", disk.socket.as_os_str()).unwrap_or(false)
 }
 
-/// Runs a worker. Returns what it has printed, if `output` is a pipe.
-fn call(task: &str, argument: &OsStr, output: Stdio) -> Result<Vec<u8>> {
+/// Starts a worker, which ends with its input.
+fn spawn(task: &str, argument: &OsStr, input: Stdio, output: Stdio) -> Result<Child> {
     // This path names the node's own version of the program, also after an upgrade has replaced the file.
-    let mut child = child::command("/proc/self/exe".as_ref())
+    child::command("/proc/self/exe".as_ref())
         .args(["vm", "worker", task])
         .arg(argument)
+        .stdin(input)
         .stdout(output)
         .spawn()
-        .context("a worker process can not be started")?;
-    // The worker ends when this pipe is closed.
+        .context("a worker process can not be started")
+}
+
+/// Runs a worker, and returns its answer.
+fn call(task: &str, argument: &OsStr) -> Result<bool> {
+    let mut child = spawn(task, argument, Stdio::piped(), Stdio::piped())?;
     let _input = child.stdin.take();
     let ended = child.wait_with_output()?;
-    child::error_of(&ended).map_or(Ok(ended.stdout), |why| bail!(why))
+    child::error_of(&ended).map_or(Ok(ended.stdout == b"true\n"), |why| bail!(why))
 }
 
-/// In a worker: serves a volume to the NBD client that is connected to the standard output.
-pub fn run_cdrom(volume: &Path) -> Result<()> {
+/// In a worker with one thread: serves a volume to the NBD client that is connected to the standard output. `on_confined` may
+/// start threads, and read the standard input.
+pub fn run_drive(socket: &Path, is_disk: bool, on_confined: impl FnOnce() -> Result<()>) -> Result<()> {
     let client = UnixStream::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-    image::serve_read_only(&client, volume)
+    let mut node = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    let mut volume = nbd::connect(socket)?;
+    ensure!(
+        !is_disk || !volume.is_read_only(),
+        "it is read-only, which a SATA disk cannot be"
+    );
+    confine_self().context("its worker can not be confined")?;
+    node.write_all(&[0]).and_then(|()| node.read_exact(&mut [0]))?;
+    on_confined()?;
+    let offer = Offer {
+        writable: is_disk,
+        writes_through: true,
+        ..Offer::read_only(volume.capacity())
+    };
+    nbd::serve(&client, &mut volume, &offer, &Caller::default())
 }
 
-/// In a worker: copies UEFI variables between a file and a volume.
-pub fn run_variables(job: &str) -> Result<()> {
+/// In a worker: copies variables between a file and a volume.
+pub fn run_variables(job: &str) -> Result<bool> {
     variables::run(&serde_json::from_str(job)?)
 }
 

@@ -35,6 +35,16 @@ impl Bytes for File {
     }
 }
 
+impl Bytes for Vec<u8> {
+    fn read_some(&self, to: &mut [u8], at: u64) -> io::Result<usize> {
+        self.get(at as usize..).unwrap_or_default().read(to)
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.len() as u64)
+    }
+}
+
 /// Reads [`Bytes`] in order, from an offset on.
 pub(super) struct Cursor<'a>(pub(super) &'a dyn Bytes, pub(super) u64);
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use tempfile::{NamedTempFile, TempPath};
@@ -14,12 +15,13 @@ use crate::volume_io::zeros;
 
 const NO_ROOM: &str = "there is no room for the image: set TMPDIR to a directory with more space, or give --size for a raw disk";
 
-/// A temporary one is deleted when it is dropped.
+/// A temporary one is deleted when its last clone is dropped.
+#[derive(Clone)]
 pub(super) enum Container {
     File {
         path: PathBuf,
-        file: File,
-        _temporary: Option<TempPath>,
+        file: Arc<File>,
+        _temporary: Option<Arc<TempPath>>,
     },
     Volume(Part),
 }
@@ -28,14 +30,14 @@ impl Container {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         Ok(Container::File {
             path: path.to_owned(),
-            file: File::open(path)?,
+            file: File::open(path)?.into(),
             _temporary: None,
         })
     }
 
     pub(super) fn bytes(&self) -> &dyn Bytes {
         match self {
-            Container::File { file, .. } => file,
+            Container::File { file, .. } => &**file,
             Container::Volume(part) => part,
         }
     }
@@ -77,8 +79,8 @@ impl Spool {
                 file.set_len(len).context(NO_ROOM)?;
                 Ok(Container::File {
                     path: path.to_path_buf(),
-                    file,
-                    _temporary: Some(path),
+                    file: file.into(),
+                    _temporary: Some(path.into()),
                 })
             }
         }

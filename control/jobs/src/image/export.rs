@@ -2,7 +2,7 @@
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -192,6 +192,7 @@ impl ServeNbd {
             false => Allocation::of(target, &self.name, snapshot, volume.capacity(), caller),
         };
         let offer = Offer {
+            writes_through: false,
             name: self.name.clone(),
             size: volume.capacity(),
             writable: self.writable,
@@ -216,19 +217,6 @@ impl ServeNbd {
         }
         Ok(())
     }
-}
-
-/// Serves the volume at `socket` to one NBD client, read-only, until the client hangs up.
-pub(crate) fn serve_read_only(client: &UnixStream, socket: &Path) -> Result<()> {
-    let mut volume = nbd::connect(socket)?;
-    let offer = Offer {
-        name: String::new(),
-        size: volume.capacity(),
-        writable: false,
-        probes: false,
-        allocation: Allocation::default(),
-    };
-    nbd::serve(client, &mut volume, &offer, &Caller::default())
 }
 
 /// Removes a socket file when dropped.

@@ -56,7 +56,7 @@ pub(crate) enum Origin<'a> {
 
 impl Origin<'_> {
     /// What messages call it.
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         match self {
             Origin::Named(name) | Origin::Image(name) => name.to_owned(),
             Origin::Url(url, _) => Url::split(url).without_secrets(),
@@ -144,7 +144,7 @@ impl Stream {
     }
 
     /// Copies all of it to a temporary container.
-    fn spool(mut self, quarantine: Option<&Quarantine>) -> Result<Container> {
+    pub(super) fn spool(mut self, quarantine: Option<&Quarantine>) -> Result<Container> {
         let (mut spool, mut piece) = (Spool::new(quarantine)?, vec![0; PIECE]);
         while let got @ 1.. = fill(&mut self, &mut piece)? {
             self.caller.check()?;
@@ -196,7 +196,7 @@ pub(super) fn plain_name(from: &str, is_url: bool) -> (String, Option<&'static s
 }
 
 /// Splits `FILE.ova#2` into the archive and the choice of its disk.
-fn split_choice(from: &str, is_url: bool, asked: Option<Format>) -> (&str, Option<&str>) {
+pub(super) fn split_choice(from: &str, is_url: bool, asked: Option<Format>) -> (&str, Option<&str>) {
     let is_archive =
         |file| asked.or_else(|| Format::of_input(&plain_name(file, is_url).0)) == Some(Format::Ova);
     match from.rsplit_once('#') {
@@ -226,6 +226,46 @@ pub(super) fn open_named(path: &str) -> Result<OwnedFd> {
     })
 }
 
+/// How the unpacked bytes of an origin can be read.
+pub(super) enum Fetched {
+    /// From the file that it names.
+    File,
+    Upload(Container),
+    Stream(Stream),
+}
+
+/// Begins to download and to unpack `from`, whose file or URL is `name`. Also returns its name once it is unpacked.
+pub(super) fn fetch(
+    from: Origin<'_>,
+    name: &str,
+    quarantine: Option<&Quarantine>,
+    caller: &Caller,
+) -> Result<(String, Fetched)> {
+    let (plain, unpacker) = match from {
+        Origin::Url(..) => plain_name(&from.name(), true),
+        _ => plain_name(name, is_url(name)),
+    };
+    let mut children = Children::new(quarantine.is_some());
+    let mut pipe = match from {
+        Origin::Upload(upload, offset, quarantine) => {
+            ensure!(upload.size > 0, "{name} is empty");
+            let container = Container::Volume(quarantine.upload(offset, upload.size)?);
+            if unpacker.is_none() {
+                return Ok((plain, Fetched::Upload(container)));
+            }
+            children.feed(container)?
+        }
+        _ if is_url(name) => super::download::fetch(name, &mut children, quarantine, caller)?,
+        Origin::Named(_) if unpacker.is_some() || is_pipe(name) => open_named(name)?,
+        Origin::Named(_) => return Ok((plain, Fetched::File)),
+        _ => bail!("a URL must begin with http:// or https://: upload a file instead"),
+    };
+    if let Some(program) = unpacker {
+        pipe = children.run(program, &["-dc"], pipe.into())?;
+    }
+    Ok((plain, Fetched::Stream(Stream::new(pipe, children, caller))))
+}
+
 /// Opens `from`. The size of a stream is known only at its end, so a stream is first copied to a temporary container, unless
 /// it is a raw image and `size` gives the size of the volume.
 pub(super) fn open(
@@ -240,33 +280,18 @@ pub(super) fn open(
         Origin::Upload(upload, _, quarantine) => (split_choice(&upload.file, false, asked), Some(quarantine)),
         Origin::Image(name) => bail!("an image is not imported again: use `unibody volume clone {name}`"),
     };
-    let (plain, unpacker) = match from {
-        Origin::Url(..) => plain_name(&from.name(), true),
-        _ => plain_name(name, is_url(name)),
-    };
+    let (plain, fetched) = fetch(from, name, quarantine, caller)?;
     let choose = |head: &[u8]| format::choose(asked, Format::of_input(&plain), &plain, head, caller);
     let store =
         |container, format| stored(container, format, &plain, choice, quarantine, caller).map(Image::File);
-    let mut children = Children::new(quarantine.is_some());
-    let mut pipe = match from {
-        Origin::Upload(upload, offset, quarantine) => {
-            ensure!(upload.size > 0, "{name} is empty");
-            let container = Container::Volume(quarantine.upload(offset, upload.size)?);
-            if unpacker.is_none() {
-                let format = choose(&head_of(container.bytes(), 0)?)?;
-                return store(container, format);
-            }
-            children.feed(container)?
+    let mut stream = match fetched {
+        Fetched::File => return file(name, asked, choice, caller).map(Image::File),
+        Fetched::Upload(container) => {
+            let format = choose(&head_of(container.bytes(), 0)?)?;
+            return store(container, format);
         }
-        _ if is_url(name) => super::download::fetch(name, &mut children, quarantine, caller)?,
-        Origin::Named(_) if unpacker.is_some() || is_pipe(name) => open_named(name)?,
-        Origin::Named(_) => return file(name, asked, choice, caller).map(Image::File),
-        _ => bail!("a URL must begin with http:// or https://: upload a file instead"),
+        Fetched::Stream(stream) => stream,
     };
-    if let Some(program) = unpacker {
-        pipe = children.run(program, &["-dc"], pipe.into())?;
-    }
-    let mut stream = Stream::new(pipe, children, caller);
     let mut head = vec![0; format::HEAD];
     let got = fill(&mut stream, &mut head)?;
     head.truncate(got);
@@ -326,7 +351,7 @@ fn file(name: &str, asked: Option<Format>, choice: Option<&str>, caller: &Caller
 }
 
 /// Checks an image in one container, or finds the disk in an archive.
-fn stored(
+pub(super) fn stored(
     container: Container,
     mut format: Format,
     name: &str,

@@ -4,6 +4,7 @@
 //! directly. In a task, `quarantine` takes the place of temporary files, and `children` are confined.
 
 mod amount;
+mod archive;
 mod bytes;
 mod children;
 mod container;
@@ -12,7 +13,9 @@ mod download;
 mod export;
 mod far;
 mod format;
+pub(crate) mod head;
 mod input;
+pub(crate) mod manifest;
 mod outgoing;
 mod ova;
 mod quarantine;
@@ -29,20 +32,20 @@ use std::time::Instant;
 
 pub(crate) use amount::data_in;
 use anyhow::{Context, Result, bail};
+pub(crate) use archive::Archive;
 use bytes::Cursor;
 use container::Container;
 pub(crate) use copy::{
     RANGE_MAX, SECTOR, UNIT, connect, overwrite_parts, read_parts, read_range, write_range,
 };
-pub(crate) use export::serve_read_only;
 pub use export::{ExportVolume, Exported, ServeNbd};
 pub use format::Format;
 pub(crate) use input::Origin;
 use input::{Image, Stored};
 pub(crate) use outgoing::open_outgoing;
+pub(crate) use ova::xml;
 pub(crate) use quarantine::Quarantine;
 use serde_json::Value;
-use unibody_client::text;
 use unibody_dataplane::ids::BLOCK;
 pub(crate) use url::is_url;
 
@@ -75,7 +78,15 @@ impl Import {
         caller: &Caller,
     ) -> Result<Self> {
         caller.needs_cleanup();
-        let (image, from) = (input::open(from, format, size, caller)?, from.name());
+        Import::of(
+            input::open(from, format, size, caller)?,
+            from.name(),
+            size,
+            caller,
+        )
+    }
+
+    fn of(image: Image, from: String, size: Option<u64>, caller: &Caller) -> Result<Self> {
         let own = match &image {
             Image::Stream(_) => size.unwrap_or_default(),
             Image::File(file) if file.format == Format::Raw => file.place.size,
@@ -84,13 +95,7 @@ impl Import {
         if own == 0 {
             bail!("{from} is empty");
         }
-        if let Some(size) = size.filter(|size| *size < own) {
-            bail!(
-                "the disk in {from} has {}: it does not fit into {}",
-                text::size(own),
-                text::size(size)
-            );
-        }
+        head::check_fits(&from, own, size)?;
         let size = size.unwrap_or(own.next_multiple_of(BLOCK as u64));
         Ok(Import {
             image,
@@ -208,6 +213,7 @@ fn convert(
     let (ours, theirs) = UnixStream::pair()?;
     let stage = if source.is_some() { "export" } else { "import" };
     let offer = Offer {
+        writes_through: false,
         name: String::new(),
         size: volume.capacity(),
         writable: source.is_none(),

@@ -8,11 +8,10 @@ use std::io;
 use std::io::{Read, Seek, SeekFrom};
 
 use anyhow::{Context, Result, bail, ensure};
-use sha2::Digest;
 
 use super::bytes::{Bytes, Cursor};
-use super::fill;
 use super::format::{Format, Place};
+use super::{fill, manifest};
 use crate::caller::Caller;
 
 /// Most files in an archive. Chunks have 2 GiB.
@@ -22,6 +21,9 @@ const TEXT_BYTES_MAX: u64 = 64 << 20;
 /// A file of unknown kind that is no larger than this is no disk.
 const DISK_BYTES_MIN: u64 = 1 << 20;
 const CHUNK_DIGITS: usize = 9;
+/// Most tags of a description, and the stack that each may take.
+const TAGS_MAX: usize = 50_000;
+const STACK_BYTES_PER_TAG: usize = 24 << 10;
 
 /// A regular file of an archive.
 #[derive(Clone)]
@@ -132,8 +134,7 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
         if let Some(text) = text {
             let mut bytes = Vec::new();
             entry.by_ref().take(TEXT_BYTES_MAX).read_to_end(&mut bytes)?;
-            let decoded = unibody_client::text::decode(bytes.clone());
-            *text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+            *text = manifest::decode(&bytes);
         }
         let place = Place { offset, size };
         found.members.push(Member {
@@ -146,9 +147,40 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
     Ok(found)
 }
 
+/// Parses a description. The parser recurses into each element, so it gets a stack that is deep enough for any nesting.
+pub(crate) fn xml(text: &str) -> Result<roxmltree::Document<'_>> {
+    let tags = text.matches('<').count();
+    ensure!(tags <= TAGS_MAX, "its description has more than {TAGS_MAX} tags");
+    std::thread::scope(|scope| {
+        let parser = std::thread::Builder::new().stack_size((tags + 256) * STACK_BYTES_PER_TAG);
+        let parsed = parser
+            .spawn_scoped(scope, || {
+                roxmltree::Document::parse(text.trim_start().trim_end_matches('\0'))
+            })?
+            .join();
+        let parsed = parsed.ok().context("the parser of XML has failed")?;
+        parsed.map_err(|why| {
+            anyhow::anyhow!(
+                "its description is not valid XML: {:.200}",
+                why.to_string().replace(char::is_control, " ")
+            )
+        })
+    })
+}
+
+/// The name of the disk in a file that a description names.
+pub(super) fn disk_name(file: &str) -> String {
+    unpacked(last_part(file)).replace("%20", " ")
+}
+
+/// The number of disks that a description names.
+pub(super) fn count_disks(description: &[u8]) -> usize {
+    listed(&String::from_utf8_lossy(description)).len()
+}
+
 /// The disks that a description names. One that cannot be read names none.
 fn listed(description: &str) -> Vec<Listed> {
-    let Ok(document) = roxmltree::Document::parse(description) else {
+    let Ok(document) = xml(description) else {
         return Vec::new();
     };
     let value = |node: roxmltree::Node<'_, '_>, name: &str| {
@@ -173,7 +205,7 @@ fn listed(description: &str) -> Vec<Listed> {
             ("wiki/byte", Format::Raw),
         ];
         Some(Listed {
-            name: unpacked(last_part(&value(file, "href")?)).replace("%20", " "),
+            name: disk_name(&value(file, "href")?),
             format: known
                 .iter()
                 .find(|(word, _)| address.contains(word))
@@ -202,7 +234,7 @@ fn check_complete(contents: &Contents, disks: &[(Option<usize>, Disk)]) -> Resul
         .iter()
         .map(|member| whole(&member.path))
         .collect();
-    for (name, _) in contents.manifest.lines().filter_map(manifest_line) {
+    for (name, _) in manifest::entries(&contents.manifest) {
         let is_missing = named_format(whole(name)).is_some() && !names.contains(whole(name));
         ensure!(!is_missing, "{} is missing", name.escape_debug());
     }
@@ -310,26 +342,6 @@ fn feed(
     Ok(())
 }
 
-fn checksum<D: Digest>(file: &dyn Bytes, members: &[Member], caller: &Caller) -> Result<String> {
-    let mut digest = D::new();
-    feed(caller, file, members, |bytes| {
-        digest.update(bytes);
-        Ok(())
-    })?;
-    Ok(digest
-        .finalize()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect())
-}
-
-/// The file and the checksum in a line such as `SHA256(disk.vmdk)= 3fa9…`.
-fn manifest_line(line: &str) -> Option<(&str, &str)> {
-    let (left, sum) = line.rsplit_once('=')?;
-    let name = left.split_once('(')?.1.trim_end().strip_suffix(')')?;
-    Some((last_part(name), sum.trim()))
-}
-
 impl Disk {
     /// Where it lies in the archive, if that has it in one piece.
     pub(super) fn place(&self) -> Option<Place> {
@@ -357,42 +369,74 @@ impl Disk {
     /// Compares it with each checksum that the manifest has for it or a chunk of it.
     fn check(&self, file: &dyn Bytes, manifest: &str, caller: &Caller) -> Result<()> {
         let whole = last_part(split_chunk(&self.chunks[0].path).0);
-        let lines: BTreeMap<_, _> = manifest.lines().filter_map(manifest_line).collect();
+        let lines: BTreeMap<_, _> = manifest::entries(manifest).collect();
         for (name, sum) in lines.into_iter().filter(|(name, _)| split_chunk(name).0 == whole) {
             let (mut chunks, shown) = (self.chunks.clone(), name.escape_debug());
             chunks.retain(|chunk| name == whole || last_part(&chunk.path) == name);
             ensure!(!chunks.is_empty(), "{shown} is missing");
-            let found = match sum.len() {
-                40 => checksum::<sha1::Sha1>(file, &chunks, caller)?,
-                64 => checksum::<sha2::Sha256>(file, &chunks, caller)?,
-                128 => checksum::<sha2::Sha512>(file, &chunks, caller)?,
-                _ => bail!("its manifest has an unknown kind of checksum for {shown}"),
-            };
-            ensure!(
-                found.eq_ignore_ascii_case(sum),
-                "{shown} does not match the checksum in its manifest"
-            );
+            manifest::check((name, sum), |digest| {
+                feed(caller, file, &chunks, |bytes| {
+                    digest.update(bytes);
+                    Ok(())
+                })
+            })?;
         }
         Ok(())
     }
 }
 
-/// Finds the only disk of an archive, or the one with this number or name.
-pub(super) fn disk(file: &dyn Bytes, name: &str, choice: Option<&str>, caller: &Caller) -> Result<Disk> {
-    let damaged = |why: anyhow::Error| match caller.check() {
+fn damaged(name: &str, why: anyhow::Error, caller: &Caller) -> anyhow::Error {
+    match caller.check() {
         Ok(()) => anyhow::anyhow!(
             "{name} is damaged, incomplete or not an OVA: {why:#}. Fetch it again, or unpack it with `tar -xf` and import its disk"
         ),
         Err(interrupted) => interrupted,
+    }
+}
+
+/// The description of an archive that has all its disks, checked against the manifest.
+pub(super) fn description(file: &dyn Bytes, name: &str, caller: &Caller) -> Result<Vec<u8>> {
+    let read = || {
+        let contents = contents(file)?;
+        let names = Vec::from_iter(
+            disks(&contents, &Caller::default())?
+                .into_iter()
+                .map(|disk| disk.name),
+        );
+        ensure!(
+            BTreeSet::from_iter(&names).len() == names.len(),
+            "two of its disks have the same name"
+        );
+        let member = contents
+            .members
+            .iter()
+            .rfind(|member| member.path.to_ascii_lowercase().ends_with(".ovf") && !member.is_sparse);
+        let ovf = Disk {
+            name: String::new(),
+            format: Format::Raw,
+            chunks: vec![member.context("it has no .ovf file")?.clone()],
+        };
+        ovf.check(file, &contents.manifest, caller)?;
+        let mut bytes = Vec::new();
+        ovf.extract(caller, file, |part| Ok(io::Write::write_all(&mut bytes, part)?))?;
+        Ok(bytes)
     };
+    read().map_err(|why| damaged(name, why, caller))
+}
+
+/// Finds the only disk of an archive, or the one with this number or name.
+pub(super) fn disk(file: &dyn Bytes, name: &str, choice: Option<&str>, caller: &Caller) -> Result<Disk> {
+    let damaged = |why| damaged(name, why, caller);
     let contents = contents(file).map_err(damaged)?;
     let mut disks = disks(&contents, caller).map_err(damaged)?;
     ensure!(!disks.is_empty(), "{name} has no disk image: see `tar -tf`");
     let numbered = || disks.iter().zip(1..);
     let at = match choice {
         None => Some(0).filter(|_| disks.len() == 1),
-        Some(choice) => numbered()
-            .position(|(disk, number): (_, u32)| disk.name == choice || number.to_string() == choice),
+        Some(choice) => disks
+            .iter()
+            .position(|disk| disk.name == choice)
+            .or(numbered().position(|(_, number): (_, u32)| number.to_string() == choice)),
     };
     let Some(at) = at else {
         let all: Vec<_> = numbered()
@@ -403,7 +447,10 @@ pub(super) fn disk(file: &dyn Bytes, name: &str, choice: Option<&str>, caller: &
         } else {
             "several disks"
         };
-        bail!("{name} has {what}: make a volume from each of {}", all.join(", "));
+        bail!(
+            "{name} has {what}: use `unibody vm import`, or make a volume from each of {}",
+            all.join(", ")
+        );
     };
     let disk = disks.swap_remove(at);
     disk.check(file, &contents.manifest, caller).map_err(damaged)?;

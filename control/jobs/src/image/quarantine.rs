@@ -15,7 +15,6 @@ use unibody_state::{ANY_CLASS, FULL_PERCENT, scratch_volume};
 use super::bytes::Bytes;
 use super::copy::{RANGE_MAX, SECTOR, read_range, write_range};
 use super::url::Guard;
-use crate::allocation::Allocation;
 use crate::caller::Caller;
 use crate::nbd::{self, Offer};
 use crate::volume_io::{Client, TAKE, TIMEOUT, zeros};
@@ -164,13 +163,7 @@ impl Part {
             self.offset == 0,
             "only the first file of an upload can be converted"
         );
-        let offer = Offer {
-            name: String::new(),
-            size: self.size.next_multiple_of(SECTOR as u64),
-            writable: false,
-            probes: false,
-            allocation: Allocation::default(),
-        };
+        let offer = Offer::read_only(self.size.next_multiple_of(SECTOR as u64));
         nbd::serve(client, &mut self.volume(), &offer, caller)
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct Offer {
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) writable: bool,
+    /// Each change is flushed before its reply.
+    pub(crate) writes_through: bool,
     /// Whether block status is found by reading where there may be data. That only slows down a client that reads it anyway.
     pub(crate) probes: bool,
     pub(crate) allocation: Allocation,
@@ -35,6 +37,17 @@ pub(super) struct Negotiated {
 }
 
 impl Offer {
+    pub(crate) fn read_only(size: u64) -> Self {
+        Offer {
+            name: String::new(),
+            size,
+            writable: false,
+            writes_through: false,
+            probes: false,
+            allocation: Allocation::default(),
+        }
+    }
+
     /// Whether `name` selects this export. The empty name selects it as the default.
     fn is_called(&self, name: &[u8]) -> bool {
         name.is_empty() || name == self.name.as_bytes()
@@ -256,6 +269,7 @@ mod tests {
 
     fn greeted(sent: &[u8]) -> (io::Result<Option<Negotiated>>, Vec<u8>) {
         let offer = Offer {
+            writes_through: false,
             name: "web1".into(),
             size: 1 << 30,
             writable: false,

@@ -197,6 +197,38 @@ pub(super) fn serve(
     outcome
 }
 
+/// Serves one connection to a read-only disk that is no volume. `read` fills a buffer from an offset, and says whether it could.
+pub(super) fn serve_reads(
+    stream: &UnixStream,
+    size: u64,
+    caller: &Caller,
+    mut read: impl FnMut(u64, &mut [u8]) -> bool,
+) -> io::Result<()> {
+    let (mut stream, offer) = (Peer::new(stream, caller)?, Offer::read_only(size));
+    let Some(negotiated) = handshake::greet(&mut stream, &offer)? else {
+        return Ok(());
+    };
+    while let Some(request) = Request::receive(&mut stream)? {
+        let reply = Reply {
+            cookie: request.cookie,
+            structured: negotiated.structured,
+        };
+        match (request.kind, request.check(&offer, negotiated)) {
+            (Kind::Disconnect | Kind::Write, _) => break,
+            (Kind::BlockStatus, 0) => reply.range(&mut stream, request.len, true)?,
+            (Kind::Read, 0) => {
+                let mut data = vec![0; request.len as usize];
+                match read(request.at, &mut data) {
+                    true => reply.data(&mut stream, request.at, &data)?,
+                    false => reply.status(&mut stream, EIO)?,
+                }
+            }
+            (_, error) => reply.status(&mut stream, error)?,
+        }
+    }
+    Ok(())
+}
+
 struct Session<'a> {
     stream: Peer<'a>,
     volume: &'a mut Client,
@@ -230,13 +262,18 @@ impl Session<'_> {
             spins += 1;
             if spins > SPINS {
                 std::thread::sleep(NAP);
-                self.volume.in_time(moved + TIMEOUT)?;
+                // QEMU would repeat the request for ever, so a drive waits until the volume gives it up.
+                self.volume
+                    .in_time(moved + TIMEOUT * if self.offer.writes_through { 3 } else { 1 })?;
             }
         }
         Ok(())
     }
 
-    fn begin(&mut self, slot: usize, request: Request) -> anyhow::Result<()> {
+    fn begin(&mut self, slot: usize, mut request: Request) -> anyhow::Result<()> {
+        if self.offer.writes_through && request.kind != Kind::Flush {
+            request.flags |= FUA;
+        }
         let (memory, len) = (slot * SLOT, request.len as usize);
         let error = request.check(self.offer, self.negotiated);
         if error != 0 {

@@ -18,7 +18,7 @@ use crate::backup::{ListBackups, standby};
 use crate::caller::{Caller, Event};
 
 /// Guests come first.
-const NICENESS: i32 = 10;
+pub(super) const NICENESS: i32 = 10;
 /// How long a cancelled job may take to clean up. Its node may be dead, and then nobody else would end it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// Shortest time between two reports of progress.
@@ -40,6 +40,15 @@ pub fn list_backups() -> Result<()> {
                 volume: false
             }
             .run(target, caller)?
+        ))
+    })
+}
+
+/// `unibody task preview`. Its result is the outcome of the check, so that a refusal differs from a failure of the process.
+pub fn preview() -> Result<()> {
+    serve(|assignment, _, _| {
+        Ok(json!(
+            work::preview(assignment.work).map_err(|error| format!("{error:#}"))
         ))
     })
 }

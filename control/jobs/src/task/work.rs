@@ -1,12 +1,13 @@
 //! Runs the job for each kind of [`Work`]. Its result is what the command prints with `--json`.
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unibody_client::Target;
 use unibody_client::backups::UNPRUNED;
 use unibody_client::layout::Scheme;
-use unibody_client::tasks::runner::Assignment;
+use unibody_client::tasks::runner::{Assignment, Preview};
 use unibody_client::tasks::{BackupChoice, Drilling, Importing, Restoring, Source, VmCreation, Work};
 use unibody_state::RESULT_BYTES_MAX;
 use unibody_vmm_adapter::VmSpec;
@@ -15,9 +16,10 @@ use crate::backup::{self, Access, ForgetBackup, MakeBackup, RestoreBackup, Verif
 use crate::caller::Caller;
 use crate::clones::Clones;
 use crate::drill::Drill;
-use crate::image::{Origin, Quarantine};
-use crate::vm::create::CreateVm;
+use crate::image::{Origin, Quarantine, head};
+use crate::vm::create::{CreateVm, check_cluster};
 use crate::vm::delete;
+use crate::vm::import::{ImportVm, check_is_archive};
 use crate::volumes::{CreateImage, CreateVolume};
 
 /// So many lost ranges of a salvage fit into a result.
@@ -42,13 +44,21 @@ pub(super) fn run(
     Ok(match work {
         Work::CreateVm(new) => create_vm(*new, &quarantine()?, target, caller)?,
         Work::Import(new) => import(new, &quarantine()?, target, caller)?,
+        Work::ImportVm(new) => {
+            let job = ImportVm {
+                choices: new.choices,
+                ..ImportVm::default()
+            };
+            json!(job.run_from(origin(&new.from, &quarantine()?, &mut 0), target, caller)?)
+        }
+        Work::EachVm(all) => super::each_vm::run(&all, target, caller).map(|()| json!({ "vms": all.vms }))?,
         Work::CloneVm(new) => {
             let job = Clones {
                 name: new.name,
                 clones: new.clones,
                 snapshot: new.snapshot,
             };
-            let vms = job.of_vm(target, caller)?;
+            let vms = job.of_vm(new.new_tpm, target, caller)?;
             vms.iter()
                 .filter(|_| new.start)
                 .try_for_each(|vm| start(target, vm))?;
@@ -139,6 +149,54 @@ pub(super) fn run(
             added.with_context(|| format!("{} is formatted, but not added", new.path))?
         }
     })
+}
+
+/// Refuses what [`run`] would refuse, as far as the beginning of the upload tells.
+pub(super) fn preview(
+    Preview {
+        work,
+        head,
+        is_final,
+        status,
+    }: Preview,
+) -> Result<Value> {
+    let bytes = BASE64_STANDARD.decode(head)?;
+    let (from, format, size) = match work {
+        Work::CreateVm(new) => {
+            let mut spec = VmSpec::parse_unplaced(&new.definition)?;
+            spec.volumes.iter_mut().for_each(|volume| volume.socket.clear());
+            check_cluster(&status, &spec)?;
+            ensure!(new.image.is_some() || new.disk.is_some(), "--disk is needed");
+            (new.image, new.format, new.disk)
+        }
+        Work::Import(new) => (Some(new.from), new.format, new.size.filter(|_| !new.image)),
+        Work::ImportVm(unibody_client::tasks::VmImporting {
+            from: Source::Upload(upload),
+            choices,
+        }) => {
+            check_is_archive(&upload.file)?;
+            let Some(description) = head::description(&upload.file, &bytes)? else {
+                return Ok(Value::Null);
+            };
+            let (spec, plan) = ImportVm {
+                choices,
+                ..ImportVm::default()
+            }
+            .preview(&description, &upload.file, &status)?;
+            is_final.then(|| check_cluster(&status, &spec)).transpose()?;
+            return Ok(json!(plan));
+        }
+        _ => (None, None, None),
+    };
+    if let Some(Source::Upload(upload)) = from {
+        head::check(
+            &upload,
+            format.map(|word| variant("format", word)).transpose()?,
+            size,
+            &bytes,
+        )?;
+    }
+    Ok(Value::Null)
 }
 
 /// A repository whose secrets the cluster has.
@@ -253,6 +311,7 @@ fn restore(new: Restoring, target: &Target, caller: &Caller) -> Result<Value> {
         layout: new.layout,
         socket: None,
         salvage: new.salvage,
+        replace: new.replace,
     };
     let mut restored = job.run(target, caller)?;
     if restored.lost.len() > LOST_MAX {

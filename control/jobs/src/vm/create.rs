@@ -9,13 +9,13 @@ use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
 use unibody_client::{Serving, Target};
 use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS};
-use unibody_vmm_adapter::spec::{Publish, SpecError, VmSpec};
+use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, Publish, SpecError, VmSpec};
 
 use crate::caller::Caller;
 use crate::host::{self, VARIABLES_BYTES};
 use crate::image::{Format, Import, Origin};
 use crate::space::{Data, Space};
-use crate::volumes::{explain_layout, fill};
+use crate::volumes::{default_code, explain_layout, fill};
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
 const MACHINE_BYTES: usize = 64;
@@ -49,9 +49,8 @@ impl CreateVm {
     /// Refuses what can be known before the images are there. Returns the definition.
     pub fn check(&self, status: &ClusterStatus) -> Result<String> {
         check_format(status)?;
-        let definition = self.spec.to_toml()?;
-        check(&definition)?;
-        check_cluster(status, &self.spec).map(|()| definition)
+        check_cluster(status, &self.spec)?;
+        Ok(self.spec.to_toml()?)
     }
 
     /// Runs the job with these images in place of its own.
@@ -69,7 +68,7 @@ impl CreateVm {
             "a new VM has one disk, with its own name, and an image for each CD-ROM"
         );
         let status = client.status()?;
-        let definition = self.check(&status)?;
+        self.check(&status)?;
         let base = image
             .map(|image| find_image(&status, image))
             .transpose()?
@@ -82,19 +81,22 @@ impl CreateVm {
                 None => imported.push((cdrom, iso)),
             }
         }
-        let code = self
-            .layout
-            .code
-            .or_else(|| client.default_code().ok())
-            .unwrap_or_default();
-        let copies = self.mirror.or(code.0.map(|scheme| scheme.copies())).unwrap_or(2);
-        let volumes = open_volumes(self, image, &imported, copies, base.is_some(), caller)?;
-        caller.needs_cleanup();
-        let mut created = Vec::new();
-        let make = || {
+        let opened = image
+            .filter(|_| base.is_none())
+            .map(|image| Import::open(image, self.format, self.disk, caller))
+            .transpose()?;
+        ensure!(image.is_some() || self.disk.is_some(), "--disk is needed");
+        let imported = imported
+            .into_iter()
+            .map(|(cdrom, iso)| Ok((cdrom, Import::open(iso, Some(Format::Raw), None, caller)?)));
+        let imported: Vec<_> = imported.collect::<Result<_>>()?;
+        NewVm::new(&self.spec, self.mirror, &self.layout, target, caller).make(|new| {
             if let Some(base) = base {
-                target.clone_volume(&base.name, vec![name.clone()], None, None)?;
-                created.push(name.clone());
+                new.clone_image(name, base)?;
+                // A clone has the copies of its image, and no code that needs others.
+                new.mirror = self
+                    .mirror
+                    .or(Some(base.mirror).filter(|&mirror| mirror != new.copies));
                 let overrides_default =
                     self.mirror.is_some() && client.default_code().is_ok_and(|code| code.0.is_some());
                 let layout = NewLayout {
@@ -114,56 +116,125 @@ impl CreateVm {
                 if let Some(size) = self.disk.filter(|&size| size > base.size) {
                     target.resize_volume(name, size)?;
                 }
+            } else {
+                new.create(name, self.disk.unwrap_or_default(), opened)?;
             }
-            for (cdrom, base) in cloned {
-                target.clone_volume(&base.name, vec![cdrom.clone()], None, None)?;
-                created.push(cdrom.clone());
+            cloned
+                .into_iter()
+                .try_for_each(|(cdrom, base)| new.clone_image(cdrom, base))?;
+            imported
+                .into_iter()
+                .try_for_each(|(cdrom, import)| new.create(cdrom, 0, Some(import)))
+        })
+    }
+}
+
+/// A VM whose volumes are being made.
+pub(super) struct NewVm<'a> {
+    spec: &'a VmSpec,
+    /// The copies and the layout of its disks.
+    mirror: Option<u32>,
+    layout: &'a NewLayout,
+    /// The copies of its other volumes.
+    copies: u32,
+    created: Vec<String>,
+    target: &'a Target,
+    caller: &'a Caller,
+}
+
+impl<'a> NewVm<'a> {
+    pub(super) fn new(
+        spec: &'a VmSpec,
+        mirror: Option<u32>,
+        layout: &'a NewLayout,
+        target: &'a Target,
+        caller: &'a Caller,
+    ) -> Self {
+        let code = layout.code.map_or_else(|| default_code(target), |code| code.0);
+        let copies = mirror.or(code.map(|scheme| scheme.copies())).unwrap_or(2);
+        NewVm {
+            spec,
+            mirror,
+            layout,
+            copies,
+            created: Vec::new(),
+            target,
+            caller,
+        }
+    }
+
+    fn clone_image(&mut self, name: &str, image: &VolumeStatus) -> Result<()> {
+        self.target
+            .clone_volume(&image.name, vec![name.to_owned()], None, None)?;
+        self.created.push(name.to_owned());
+        Ok(())
+    }
+
+    /// Creates a volume with an image, or else an empty one of this size.
+    pub(super) fn create(&mut self, name: &str, size: u64, import: Option<Import>) -> Result<()> {
+        let (target, caller) = (self.target, self.caller);
+        let mut new = NewVolume::new(
+            name,
+            import.as_ref().map_or(size, |import| import.size),
+            self.copies,
+        );
+        if self.spec.volumes.iter().any(|disk| disk.name == name) {
+            (new.mirror, new.layout) = (self.mirror, self.layout.clone());
+        } else {
+            new.stripe_width = import.is_none().then_some(1);
+            // The disk has fewer copies than the default code while that is impossible.
+            if self.copies > 2
+                && let Some(disk) = target.volume(&self.spec.name)?
+            {
+                new.mirror = Some(disk.mirror.max(2));
             }
-            for (mut new, import) in volumes {
-                // The disk has fewer copies than the default code while that is impossible.
-                if new.name != *name
-                    && copies > 2
-                    && let Some(disk) = target.volume(name)?
-                {
-                    new.mirror = Some(disk.mirror.max(2));
-                }
-                let refused = || {
-                    format!(
-                        "volume {} can not be created with --mirror {}",
-                        new.name,
-                        new.mirror.unwrap_or(copies)
-                    )
-                };
-                let data = import.as_ref().map(|import| import as &dyn Data);
-                Space::default()
-                    .create(target, &new, &Serving::default(), data, caller)
-                    .with_context(refused)?;
-                if let Some(import) = import {
-                    fill(target, &new.name, import, caller)?;
-                }
-                created.push(new.name);
+        }
+        let refused = || {
+            format!(
+                "volume {name} can not be created with --mirror {}",
+                new.mirror.unwrap_or(self.copies)
+            )
+        };
+        let data = import.as_ref().map(|import| import as &dyn Data);
+        Space::default()
+            .create(target, &new, &Serving::default(), data, caller)
+            .with_context(refused)?;
+        import.map_or(Ok(()), |import| fill(target, name, import, caller))?;
+        self.created.push(new.name);
+        Ok(())
+    }
+
+    /// Makes the disks and CD-ROMs by `drives`, then the other volumes and the VM. After an error it deletes them all.
+    pub(super) fn make(mut self, drives: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let NewVm {
+            spec, target, caller, ..
+        } = self;
+        let (client, name) = (target.cluster()?, &spec.name);
+        caller.needs_cleanup();
+        let made = drives(&mut self).and_then(|()| {
+            for volume in spec.boot.variables.iter().chain(&spec.boot.tpm) {
+                self.create(volume, VARIABLES_BYTES as u64, None)?;
             }
             caller.check()?;
-            client.define_new_vm(name, definition)
-        };
-        if let Err(error) = make() {
-            for name in created {
-                if let Err(why) = target.delete_when_unused(&name, false) {
-                    caller.warn(format!("volume {name} is left over: {why:#}"));
-                }
+            client.define_new_vm(name, spec.to_toml()?)
+        });
+        for name in self.created.iter().filter(|_| made.is_err()) {
+            if let Err(why) = target.delete_when_unused(name, false) {
+                caller.warn(format!("volume {name} is left over: {why:#}"));
             }
-            return Err(error);
         }
+        made?;
         caller.warn_if(client.space_warning());
-        // A clone has the copies of its image, and no code that needs others.
-        let mirror = self
-            .mirror
-            .or(base.map(|base| base.mirror).filter(|&mirror| mirror != copies));
-        explain_layout(target, name, &self.layout, mirror, caller);
+        explain_layout(target, name, self.layout, self.mirror, caller);
         caller
             .is_clean()
             .with_context(|| format!("VM {name} was created, but not started"))
     }
+}
+
+/// The name of another volume of a VM. A long name of a VM is shortened to make room for the ending.
+pub fn volume_name(vm: &str, ending: &str) -> String {
+    vm.chars().take(NAME_BYTES_MAX - ending.len()).collect::<String>() + ending
 }
 
 /// Whether a value of `--image` or `--iso` names an image of the cluster.
@@ -202,53 +273,16 @@ fn check_base(image: &VolumeStatus, args: &CreateVm) -> Result<()> {
     Ok(())
 }
 
-/// The volumes to create, each with its opened image if it has one. With `is_clone` the disk is not among them.
-fn open_volumes(
-    args: &CreateVm,
-    image: Option<Origin<'_>>,
-    isos: &[(&String, Origin<'_>)],
-    copies: u32,
-    is_clone: bool,
-    caller: &Caller,
-) -> Result<Vec<(NewVolume, Option<Import>)>> {
-    let spec = &args.spec;
-    let new = |name: &String, size| match NewVolume::new(name, size, copies) {
-        disk if *name == spec.name => NewVolume {
-            mirror: args.mirror,
-            layout: args.layout.clone(),
-            ..disk
-        },
-        other => other,
-    };
-    let filled = |name, image, format, size| {
-        let import = Import::open(image, format, size, caller)?;
-        anyhow::Ok((new(name, import.size), Some(import)))
-    };
-    let mut volumes = match image {
-        Some(_) if is_clone => Vec::new(),
-        Some(image) => vec![filled(&spec.name, image, args.format, args.disk)?],
-        None => vec![(new(&spec.name, args.disk.context("--disk is needed")?), None)],
-    };
-    for &(name, image) in isos {
-        volumes.push(filled(name, image, Some(Format::Raw), None)?);
-    }
-    if let Some(name) = &spec.boot.variables {
-        let mut variables = new(name, VARIABLES_BYTES as u64);
-        variables.stripe_width = Some(1);
-        volumes.push((variables, None));
-    }
-    Ok(volumes)
-}
-
 /// Refuses a cluster with nodes that could not read the VM's definition.
 pub fn check_format(status: &ClusterStatus) -> Result<()> {
     unibody_state::require_format(status.format, FORMAT_WITH_NETWORKS).map_err(anyhow::Error::msg)
 }
 
-/// Refuses a VM that conflicts with what the cluster has.
-fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
+/// Refuses a VM that is not valid, or conflicts with what the cluster has.
+pub(crate) fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
+    unibody_state::require_format(status.format, check(&spec.to_toml()?)?).map_err(anyhow::Error::msg)?;
     if status.vms.iter().any(|vm| vm.name == spec.name) {
-        bail!("there is a VM {} already", spec.name);
+        bail!("there is a VM {} already: choose another name", spec.name);
     }
     let exists = |name: &&String| status.volumes.iter().any(|known| known.volume.name == **name);
     if let Some(name) = spec.volume_names().find(exists) {
@@ -259,6 +293,18 @@ fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
     for name in spec.networks.iter().filter_map(|nic| nic.network.as_ref()) {
         if !status.networks.iter().any(|network| network.name == *name) {
             bail!("there is no network {name}: see `unibody network list`");
+        }
+    }
+    for mac in spec.networks.iter().filter_map(|nic| nic.mac.as_ref()) {
+        if let Some(vm) = status
+            .vms
+            .iter()
+            .find(|vm| vm.nics.iter().any(|nic| nic.mac.as_ref() == Some(mac)))
+        {
+            bail!(
+                "VM {} has the MAC {mac} already: import a second copy with --new-macs",
+                vm.name
+            );
         }
     }
     for Publish { node: port, .. } in &spec.publish {
@@ -275,7 +321,8 @@ fn check_cluster(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
 }
 
 /// Refuses what the cluster would refuse: it sees the definition only after the import, which may take hours.
-pub fn check(definition: &str) -> Result<()> {
+/// Returns the control format that it needs.
+pub fn check(definition: &str) -> Result<u32> {
     if let Err(SpecError::Invalid { field, problem, .. }) = VmSpec::parse_unplaced(definition) {
         // The user has given flags, and has never seen the definition with its keys and lines.
         let flag = match &*field {
@@ -287,14 +334,14 @@ pub fn check(definition: &str) -> Result<()> {
         };
         bail!("{flag}: {problem}");
     }
-    let (_, kept) = host::check(definition).map_err(anyhow::Error::msg)?;
+    let (needs, kept) = host::check(definition).map_err(anyhow::Error::msg)?;
     if kept.len() + MACHINE_BYTES > DEFINITION_MAX {
         bail!(
             "the keys and the user data are too long: a VM's definition has {} KiB at most",
             DEFINITION_MAX >> 10
         );
     }
-    Ok(())
+    Ok(needs.format)
 }
 
 #[cfg(test)]

@@ -17,18 +17,33 @@ pub struct Deleted {
 /// Deletes a stopped VM of a cluster. It is short, and cannot be cancelled.
 pub fn run(vm: &VmDeletion, target: &Target) -> Result<Deleted> {
     let (client, name) = (target.cluster()?, &vm.name);
-    let volumes = client.vm(name)?.summary.volumes;
-    let statuses = if vm.volumes { target.volumes()? } else { Vec::new() };
+    let unibody_client::api::VmSummary {
+        mut volumes,
+        restoring,
+        ..
+    } = client.vm(name)?.summary;
+    let statuses = target.volumes()?;
     let is = |name: &String, test: fn(&VolumeStatus) -> bool| {
         statuses.iter().any(|status| status.name == *name && test(status))
     };
     let has_snapshots = |name: &String| is(name, VolumeStatus::has_snapshots);
     if let Some(volume) = volumes
         .iter()
-        .find(|volume| has_snapshots(volume) && !vm.snapshots)
+        .find(|volume| vm.volumes && has_snapshots(volume) && !vm.snapshots)
     {
         bail!("volume {volume} has snapshots: add --snapshots to delete them too");
     }
+    if let Some(snapshot) = restoring.filter(|_| !vm.volumes) {
+        bail!(
+            "the volumes of VM {name} are partly restored: delete them too, or first go back with `unibody snapshot restore {name} {snapshot}`"
+        );
+    }
+    // The cluster deletes the clones of inserted images.
+    volumes.retain(|name| {
+        !is(name, |status| {
+            status.past.as_ref().is_some_and(|past| past.temporary)
+        })
+    });
     client.delete_vm(name)?;
     let goes = |name: &String| vm.volumes && !is(name, VolumeStatus::is_image);
     let (deleted, kept): (Vec<_>, Vec<_>) = volumes.into_iter().partition(goes);

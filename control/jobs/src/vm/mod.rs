@@ -1,7 +1,8 @@
-//! Creates and deletes the VMs of a cluster, and reads what their guests get at the first boot.
+//! Creates, imports and deletes the VMs of a cluster, and reads what their guests get at the first boot.
 
 pub mod create;
 pub mod delete;
+pub mod import;
 pub mod keys;
 pub mod kills;
 pub mod moves;

@@ -94,6 +94,7 @@ fn an_own_certificate_is_checked_and_serves_its_names() {
         check(
             NewCertificate {
                 chain: chain.into(),
+                passphrase: None,
                 key: key.clone(),
             },
             time,
@@ -109,7 +110,7 @@ fn an_own_certificate_is_checked_and_serves_its_names() {
             .unwrap_err()
             .contains("valid only")
     );
-    assert!(checked("text", &own.key, NOW).unwrap_err().contains("not PEM"));
+    assert!(checked("text", &own.key, NOW).unwrap_err().contains("PEM"));
     assert!(
         checked(&web.authority.chain, &web.authority.key, NOW)
             .unwrap_err()

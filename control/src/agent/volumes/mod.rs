@@ -393,7 +393,14 @@ impl Volumes {
         if let Some(after) = next_detachment(user, context.me, drained) {
             let is_kept = attachment.kept_until.is_some_and(|until| Instant::now() < until);
             let waits = is_kept && after == DetachAction::Release;
-            if !waits && !attachment.is_in_use() {
+            let has_guest = || {
+                user.is_none()
+                    && context
+                        .host
+                        .as_ref()
+                        .is_some_and(|host| host.guest_with(&attachment.name).is_some())
+            };
+            if !waits && !attachment.is_in_use() && !has_guest() {
                 self.begin_detach(context, index, after);
                 return false;
             }
@@ -440,9 +447,14 @@ impl Volumes {
                 tracing::error!(volume = name, "{}", chain(&error));
             }
             self.polled.insert(name);
-        } else if let Some((vm, host)) = state.vm_using(&name).zip(context.host.as_ref()) {
+        } else if let Some(host) = &context.host
+            && let Some(vm) = state
+                .vm_using(&name)
+                .map(str::to_owned)
+                .or_else(|| host.guest_with(&name))
+        {
             // The next listing of the VMs tries again, and reports a failure.
-            host.renew_sockets(vm).ok();
+            host.renew_sockets(&vm, &name).ok();
         }
         attachment.export.is_some()
     }

@@ -35,9 +35,10 @@ impl Standby {
     /// Becomes the export of a volume, if it fits.
     pub(super) fn join(self, attachment: &mut Attachment, record: &Volume) -> bool {
         let config = self.export.handle().config();
-        if config.instance != attachment.instance.unwrap_or(record.instance)
-            || config.read_only != attachment.access.is_read_only
-        {
+        // The guest may have a read-only disk that an edit has taken from its definition.
+        let is_same = config.instance == attachment.instance.unwrap_or(record.instance);
+        attachment.access.is_read_only |= is_same && !self.is_inherited && config.read_only;
+        if !is_same || config.read_only != attachment.access.is_read_only {
             return false;
         }
         self.sessions.volume.get_or_init(|| attachment.index);
@@ -70,6 +71,18 @@ impl Volumes {
     pub(crate) fn handle(&self, name: &str) -> Option<(Handle, u32)> {
         let attachment = self.attachments.find(name)?;
         Some((attachment.export.as_ref()?.handle(), attachment.generation))
+    }
+
+    /// The instance that a client of a volume's socket gets, also from an export that stands by.
+    pub(crate) fn instance(&self, name: &str) -> Option<u128> {
+        let standing_by = || Some(self.standby.get(name)?.export.handle());
+        Some(
+            self.handle(name)
+                .map(|(handle, _)| handle)
+                .or_else(standing_by)?
+                .config()
+                .instance,
+        )
     }
 
     /// The exports of all volumes that are served here.

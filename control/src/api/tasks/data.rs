@@ -16,7 +16,7 @@ use unibody_client::api::NewVolume;
 use unibody_client::room::Room;
 use unibody_client::tasks::PIECE_BYTES;
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{FULL_PERCENT, TaskState, TaskStep, planner, scratch_volume};
+use unibody_state::{FULL_PERCENT, TaskOutcome, TaskState, TaskStep, planner, scratch_volume};
 
 use super::find;
 use crate::access::Identity;
@@ -26,7 +26,7 @@ use crate::api::extract::{JsonBody, Making, Path, Query};
 use crate::api::{Api, Done, Reply, volumes};
 use crate::clock::now;
 use crate::cluster::handle::volumes::attach;
-use crate::duties::tasks::{attempt, choose_node, process};
+use crate::duties::tasks::{attempt, choose_node, process, work};
 use crate::failure::{Failure, bad_request, conflict, forbidden, unavailable};
 use crate::volumes::snapshots::{check_fill, fills};
 
@@ -83,6 +83,7 @@ pub(in crate::api) struct Offset {
 }
 
 /// The next 8 MiB of a task's files, or their rest. The offset is the task's `received`. The answer comes when the piece is durable.
+/// If the first piece shows that the task would fail, it fails at once.
 #[utoipa::path(put, path = "/v1/tasks/{name}/data", params(("name" = String, Path), ("offset" = u64, Query)),
     request_body(content_type = "application/octet-stream"), responses((status = 204)))]
 pub(in crate::api) async fn upload(
@@ -111,6 +112,15 @@ pub(in crate::api) async fn upload(
             "the next piece has {length} bytes, at the offset {}",
             task.received
         )));
+    }
+    if offset == 0
+        && length < task.order.upload
+        && let Some((work, _)) = work(task)
+        && let Some(why) = super::preview::refusal(&api, &who, work, &piece).await
+    {
+        api.propose(attempt(&id, 0).step(now(), TaskStep::End(TaskOutcome::failed(&why))))
+            .await?;
+        return Err(bad_request(why));
     }
     if state.task_making(&volume) != Some(&id) {
         if offset > 0 {
@@ -210,7 +220,7 @@ pub(in crate::api) async fn list_backups(
 ) -> Reply<Value> {
     api.cluster.view().state.backups.repository(&repository)?;
     let _turn = LISTINGS.acquire().await;
-    crate::duties::tasks::list_backups(&api, "list-backups", repository)
+    crate::duties::tasks::ask(&api, "list-backups", repository)
         .await
         .map(Json)
         .map_err(unavailable)

@@ -1,10 +1,11 @@
 //! Submits, shows and cancels tasks. `unibody_state` has their rules.
 //!
-//! * `order`: checks the work that a user asks for
+//! * `order`: checks the work that a user asks for; `preview`: and the beginning of its upload
 //! * `data`: requests that a short process answers at once
 
 pub(super) mod data;
 mod order;
+pub(super) mod preview;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -125,8 +126,14 @@ pub(super) async fn submit_task(
     if !view.state.tasks.contains_key(&id) {
         order::check_names(&view.state, &id, &work)?;
     }
+    let vms = match &work {
+        Work::EachVm(each) if each.vms.len() > order::TITLE_VMS_MAX => {
+            format!(" ({})", each.vms[order::TITLE_VMS_MAX..].join(", "))
+        }
+        _ => String::new(),
+    };
     let (order, node) = order::new(&api, &view.state, &who, work)?;
-    let wording = Wording(format!("begin the task \"{}\"", order.title));
+    let wording = Wording(format!("begin the task \"{}\"{vms}", order.title));
     api.propose(attempt(&id, 0).step(now(), TaskStep::Submit(order.into(), node)))
         .await?;
     let view = api.cluster.view();

@@ -2,11 +2,11 @@
 
 use unibody_client::guest_password;
 use unibody_client::standby::StandbyAction;
-use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, Work};
+use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, VmVerb, Work};
 use unibody_client::text::size;
 use unibody_state::{
-    FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, SCHEDULED_BACKUP, STANDBY_TASK, Secret, State,
-    TaskOrder, is_name, scratch_volume,
+    FORMAT_WITH_GUESTS, FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, Role, SCHEDULED_BACKUP,
+    STANDBY_TASK, Secret, State, TaskOrder, is_name, scratch_volume,
 };
 
 use crate::access::Identity;
@@ -16,6 +16,9 @@ use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::room;
 use crate::duties::tasks::{choose_node, doomed};
 use crate::failure::{Failure, bad_request, conflict, find_node};
+
+/// The VMs that the title of a task names.
+pub(super) const TITLE_VMS_MAX: usize = 3;
 
 /// Longest work, bytes of JSON.
 const WORK_BYTES_MAX: usize = 96 << 10;
@@ -31,6 +34,23 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
         Work::CreateVm(new) => ("create-vm", "Create VM", &new.name),
         Work::Import(new) if new.image => ("import", "Import image", &new.name),
         Work::Import(new) => ("import", "Import volume", &new.name),
+        Work::ImportVm(new) => (
+            "import-vm",
+            "Import VM",
+            new.choices.name.as_deref().unwrap_or_default(),
+        ),
+        Work::EachVm(each) => {
+            let title = match each.verb {
+                VmVerb::Start => "Start VMs",
+                VmVerb::Stop => "Shut down VMs",
+                VmVerb::Reboot => "Restart VMs",
+                VmVerb::Snapshot => "Take snapshots of VMs",
+                VmVerb::Schedule => "Schedule snapshots of VMs",
+                VmVerb::Backup => "Back up VMs",
+                VmVerb::Delete => "Delete VMs",
+            };
+            ("each-vm", title, "")
+        }
         Work::CloneVm(clones) => ("clone-vm", "Clone VM", &clones.name),
         Work::DeleteVm(vm) => ("delete-vm", "Delete VM", &vm.name),
         Work::Backup(backup) => ("backup", "Back up", &backup.name),
@@ -105,6 +125,27 @@ fn check_source(state: &State, source: &Source) -> Result<(), Failure> {
     }
 }
 
+/// Refuses copies and codes that the cluster cannot have.
+fn check_layout(state: &State, work: &Work) -> Result<(), Failure> {
+    let (layout, mirror) = match work {
+        _ if work.uploads().is_empty() => return Ok(()),
+        Work::CreateVm(new) if !matches!(new.image, Some(Source::Image(_))) => (&new.layout, new.mirror),
+        Work::Import(new) if new.image => (&Default::default(), new.mirror.or(Some(2))),
+        Work::Import(new) => (&new.layout, new.mirror),
+        Work::ImportVm(new) => (&new.choices.layout, new.choices.mirror),
+        _ => return Ok(()),
+    };
+    let (layout, copies) = crate::volumes::layout::of_new(state, layout, mirror)?;
+    let domains = unibody_state::planner::classes::domains(state, layout.class.as_deref());
+    match copies as usize > domains {
+        true => Err(conflict(format!(
+            "{copies} copies need disks in {copies} failure domains, and there are {domains}: add a node, or use --mirror {}",
+            domains.max(1)
+        ))),
+        false => Ok(()),
+    }
+}
+
 /// The order for some work, and its node.
 pub(super) fn new(
     api: &Api,
@@ -114,6 +155,14 @@ pub(super) fn new(
 ) -> Result<(TaskOrder, NodeId), Failure> {
     state.check_not_shut_down()?;
     let mut node = choose_node(api, state);
+    if matches!(
+        &work,
+        Work::ImportVm(_) | Work::EachVm(_) | Work::Restore(Restoring { replace: true, .. })
+    ) || matches!(&work, Work::CloneVm(new) if new.new_tpm)
+    {
+        check_format(state, FORMAT_WITH_GUESTS)?;
+    }
+    check_layout(state, &work)?;
     match &mut work {
         Work::CreateVm(new) => {
             let (needs, definition) = api.host.check(&new.definition).map_err(bad_request)?;
@@ -136,6 +185,8 @@ pub(super) fn new(
                 .iter()
                 .try_for_each(|location| state.backups.repository(location).map(drop))?;
         }
+        Work::ImportVm(new) => new.choices.new_macs |= who.role < Role::Admin,
+        Work::EachVm(each) => each.vms.iter().try_for_each(|name| state.vm(name).map(drop))?,
         Work::ScheduledBackup(_) => return Err(conflict("only schedules submit this task: use `backup`")),
         Work::Standby(work) => {
             check_format(state, FORMAT_WITH_RECOVERY)?;
@@ -181,18 +232,30 @@ pub(super) fn new(
         )));
     }
     let (kind, title, subject) = describe(&work);
+    let names = match &work {
+        Work::EachVm(each) => {
+            each.vms[..each.vms.len().min(TITLE_VMS_MAX)].join(", ")
+                + if each.vms.len() > TITLE_VMS_MAX {
+                    " and others"
+                } else {
+                    ""
+                }
+        }
+        _ => subject.to_owned(),
+    };
     let subject = subject[..subject.floor_char_boundary(NAME_BYTES_MAX)].replace(char::is_control, " ");
     let order = TaskOrder {
         work: Secret(text),
         kind: kind.into(),
-        title: format!("{title} {subject}").trim_end().into(),
+        title: format!("{title} {names}").trim_end().into(),
         subject,
         user: who.user.clone(),
         role: who.role,
         time: now(),
         upload,
         // A second deletion could meet something else under the same name.
-        repeats: !matches!(work, Work::Drill(_) | Work::AddDisk(_) | Work::ForgetBackup(_)),
+        repeats: !matches!(work, Work::Drill(_) | Work::AddDisk(_) | Work::ForgetBackup(_))
+            && !matches!(&work, Work::EachVm(each) if matches!(each.verb, VmVerb::Reboot | VmVerb::Snapshot | VmVerb::Delete)),
     };
     Ok((order, node))
 }

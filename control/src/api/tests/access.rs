@@ -99,12 +99,14 @@ fn least_role(method: &str, path: &str) -> usize {
     match (method, &parts[..]) {
         ("POST", ["session", ..]) => 0,
         (_, ["session", ..]) => 1,
+        ("GET", ["standbys"]) => 1,
+        (_, ["files" | "imports", ..] | ["vms", _, "spec"]) => 2,
         (
             _,
             ["users" | "tokens" | "standbys", ..]
             | ["backups", "repositories", ..]
             | ["live", _]
-            | [.., "attach" | "arrival" | "placement" | "probe"],
+            | [.., "attach" | "restoring" | "arrival" | "placement" | "probe"],
         ) => 3,
         (
             _,

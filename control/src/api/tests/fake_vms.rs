@@ -85,6 +85,7 @@ fn needs(definition: &Value) -> VmNeeds {
         publish: Vec::new(),
         ha: true,
         rules: Default::default(),
+        labels: Default::default(),
         format: 0,
     };
     for word in definition["keys"].as_array().into_iter().flatten() {
@@ -157,7 +158,7 @@ impl VmHost for FakeVms {
         definition: &str,
         volumes: &[(String, PathBuf)],
         _: &[VmNic],
-        _: &dyn Fn(&str) -> u128,
+        _: u64,
     ) -> Result<(), String> {
         assert!(volumes.iter().all(|(_, socket)| socket.exists()));
         let definition: Value = serde_json::from_str(definition).unwrap();
@@ -196,6 +197,8 @@ impl VmHost for FakeVms {
         match change {
             VmChange::AddVolume(volume) => volumes.push(json!(volume.volume)),
             VmChange::RemoveVolume(name) => volumes.retain(|volume| volume != name),
+            VmChange::Insert(name, _) => volumes.push(json!(name)),
+            VmChange::Rename(name) => definition["name"] = json!(name),
             VmChange::Vmm(name) => definition["vmm"] = json!(name),
         }
         Ok((needs(&definition), definition.to_string()))
@@ -226,6 +229,7 @@ impl VmHost for FakeVms {
             VmAct::CheckVmm { .. } => return Ok(json!(self.lock().lacks.first())),
             VmAct::Kill => drop(self.lock().running.remove(name)),
             VmAct::Stop { .. } => self.stop(name, act.guest_timeout(), cancelled)?,
+            VmAct::Insert { volume } => vm.volumes.push(volume.clone()),
             VmAct::Pause => vm.paused = true,
             VmAct::Resume => vm.paused = false,
             VmAct::AddVolume(volume) if vm.volumes.contains(&volume.volume) => {}

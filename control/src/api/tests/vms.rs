@@ -98,6 +98,7 @@ fn long_names_are_refused_until_all_nodes_accept_them() {
         publish: Vec::new(),
         ha: true,
         rules: Default::default(),
+        labels: Default::default(),
         format: 0,
     };
     let mut state = Control::default();

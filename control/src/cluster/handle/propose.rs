@@ -63,7 +63,7 @@ impl ClusterHandle {
             _ if state.task_making(volume) == Some(&attempt.task) => Ok(()),
             kind if deletes
                 && is_lasting
-                && !matches!(kind, "delete-vm" | "drill")
+                && !matches!(kind, "delete-vm" | "each-vm" | "drill")
                 && task.standby().is_none() =>
             {
                 Err(conflict(format!("volume {volume} is not one of this task")))

@@ -16,6 +16,7 @@
 //!   according to the newest state, a disk may have lost data, and a VM may have been placed on this node.
 
 mod context;
+mod host_volumes;
 mod input;
 mod lacks;
 mod lease;

@@ -141,6 +141,21 @@ impl Member {
         status.notices.extend(self.vms.notices());
         status.departures = self.vms.departures();
         status.unconfined_vms = self.vms.unconfined();
+        let report = |name: &String| {
+            Some((
+                name.clone(),
+                self.vms
+                    .host
+                    .report(name, &self.agent.view.state.vms.get(name)?.spec.definition),
+            ))
+        };
+        status.guests = status
+            .vms
+            .iter()
+            .filter_map(report)
+            .filter(|(_, report)| *report != Default::default())
+            .collect();
+        status.firmware = self.vms.host.firmware();
         status.gone = self.reports.nodes_down();
         self.context.networks.report(&mut status);
         status

@@ -20,6 +20,18 @@ fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer +
 impl Member {
     pub(super) fn cut(&mut self, volumes: Vec<Named>, purpose: Purpose, reply: Sender<LocalAnswer>) {
         let is_restore = matches!(purpose, Purpose::Restore { .. });
+        let state = &self.agent.view.state;
+        let vm = volumes.iter().find(|volume| {
+            !state
+                .volumes
+                .get(&volume.name)
+                .is_none_or(|volume| volume.read_only)
+        });
+        let vm = vm.and_then(|volume| state.vms.get_key_value(state.vm_using(&volume.name)?));
+        let vm = vm
+            .filter(|(_, vm)| vm.node == Some(self.context.me))
+            .map(|(name, vm)| (name.clone(), Arc::clone(vm)));
+        let (host, context) = (Arc::clone(&self.vms.host), self.context.clone());
         let owned = |named: Named| {
             let (index, generation) = self.agent.volumes.owned(&named).ok_or(NOT_SERVED)?;
             match is_restore && self.agent.volumes.is_connected(&named.name) {
@@ -36,7 +48,14 @@ impl Member {
         };
         let (store, inputs) = (Arc::clone(&self.context.store), self.context.inputs.clone());
         answer_later(reply, move || {
-            cutting.run(|command| {
+            let quiesce = || {
+                let quiesced = vm
+                    .as_ref()
+                    .and_then(|(name, vm)| host.quiesce(name, &vm.spec.definition));
+                context.fault_point("cut");
+                quiesced
+            };
+            cutting.run_with(quiesce, |command| {
                 let (sender, outcome) = mpsc::channel();
                 store.propose(
                     command,

@@ -30,6 +30,7 @@ use unibody_client::vm_host::{VmAct, VmHost};
 use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State, Vm};
 
 use super::context::Context;
+use super::host_volumes::HostVolumes;
 use super::input::{Input, Running};
 use super::migration::{Departure, Move};
 use super::placed::{forget_placement, placement, record_placement};
@@ -124,7 +125,7 @@ impl ManagedVm {
 
 /// Starts and ends the VMs of this node, and carries out user requests to them.
 pub(super) struct VmController {
-    host: Arc<dyn VmHost>,
+    pub(super) host: Arc<dyn VmHost>,
     turns: Arc<Turns>,
     vms: BTreeMap<String, ManagedVm>,
     /// The result of the last listing, or `None` if it is out of date.
@@ -284,6 +285,10 @@ impl VmController {
         volumes: &Volumes,
         shutdown: &Clock,
     ) {
+        // A QEMU that waits for a SATA disk may not answer the first listing.
+        if !self.has_adopted {
+            self.host.connect(HostVolumes::new(context));
+        }
         let Some(running) = self.running.take() else {
             return;
         };
@@ -367,9 +372,7 @@ impl VmController {
                     if now.shutdown.is_some() || time_to_end(now, node.me, name, Some(vm.epoch)).is_some() {
                         return Ok(());
                     }
-                    let instance =
-                        |volume: &str| state.volumes.get(volume).map_or(0, |volume| volume.instance);
-                    host.start(&vm.spec.definition, &sockets, &nics, &instance)?;
+                    host.start(&vm.spec.definition, &sockets, &nics, vm.generation)?;
                     record_placement(&node.state_dir, name, vm.epoch)
                 });
             }
@@ -542,10 +545,7 @@ impl VmController {
                 "VM {name} has just moved to another node: try again"
             )));
         }
-        let socket = match &request.act {
-            VmAct::AddVolume(volume) => volumes.socket(&volume.volume),
-            _ => None,
-        };
+        let socket = request.act.new_volume().and_then(|volume| volumes.socket(volume));
         let cancelled = Arc::new(AtomicBool::new(false));
         let stops = matches!(request.act, VmAct::Stop { .. });
         vm.work = Some(Work {

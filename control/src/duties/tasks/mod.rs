@@ -1,8 +1,9 @@
 //! Runs tasks. `unibody_state` has their rules.
 //!
 //! * `supervisor`: runs the tasks of this node, and takes those of lost nodes away
-//! * `process`: the processes that do the work
+//! * `process`: the processes that do the work; `browsers`: those that read the files of guests
 
+pub(crate) mod browsers;
 pub(crate) mod process;
 pub(crate) mod supervisor;
 
@@ -11,12 +12,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use unibody_client::tasks::runner::Assignment;
-use unibody_client::tasks::{Progress, Work};
+use unibody_client::tasks::{Progress, VmVerb, Work};
 use unibody_state::{Attempt, NodeId, Secret, State, Task};
 
 use crate::cluster::handle::ClusterHandle;
 
-/// Time for a repository to be listed.
+/// Time for a short process.
 const LIST_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// What the runner of a task has reported.
@@ -43,14 +44,16 @@ pub(crate) fn work(task: &Task) -> Option<(Work, Vec<u32>)> {
     serde_json::from_str(&task.order.work.0).ok()
 }
 
-/// The numbers of the volumes of a VM that is to be deleted. They are stored beside the work, since another VM may have its name
+/// The numbers of the volumes of the VMs that are to be deleted. They are stored beside the work, since another VM may have such a name
 /// when the task begins.
 pub(crate) fn doomed(state: &State, work: &Work) -> Vec<u32> {
-    let vm = match work {
-        Work::DeleteVm(deletion) => state.vms.get(&deletion.name),
-        _ => None,
+    let vms = match work {
+        Work::DeleteVm(deletion) => std::slice::from_ref(&deletion.name),
+        Work::EachVm(each) if each.verb == VmVerb::Delete => &each.vms,
+        _ => &[],
     };
-    vm.iter()
+    vms.iter()
+        .filter_map(|name| state.vms.get(name))
         .flat_map(|vm| &vm.spec.volumes)
         .filter_map(|name| Some(state.volumes.get(name)?.id))
         .collect()
@@ -75,8 +78,8 @@ pub(crate) fn choose_node(handle: &ClusterHandle, state: &State) -> NodeId {
     best.map_or(handle.me, |(id, _)| *id)
 }
 
-/// Lists the backups in a repository, by the process `unibody task VERB`.
-pub(crate) async fn list_backups(
+/// Has the short process `unibody task VERB` answer a question. It may read repositories.
+pub(crate) async fn ask(
     handle: &ClusterHandle,
     verb: &str,
     work: impl Serialize,

@@ -16,11 +16,11 @@ use unibody_client::tasks::runner::{Assignment, Report};
 use crate::program::PROGRAM;
 
 /// How long a runner may take to clean up when it is stopped.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest line of a runner, bytes.
 const LINE_MAX: u64 = 64 << 20;
 
-fn start(arguments: &[&str], errors: Stdio) -> Result<Child, String> {
+pub(super) fn start(arguments: &[&str], errors: Stdio) -> Result<Child, String> {
     let program = PROGRAM.get().ok_or("this process runs no tasks")?;
     Command::from(child::command(program))
         .arg("task")
@@ -34,7 +34,7 @@ fn start(arguments: &[&str], errors: Stdio) -> Result<Child, String> {
 }
 
 /// A runner. It is killed with its children when this is dropped.
-struct Group(Child);
+pub(super) struct Group(pub(super) Child);
 
 impl Drop for Group {
     fn drop(&mut self) {

@@ -77,7 +77,7 @@ fn to_delete<'a>(
     let last = expiring.clone().next()?;
     let (disk, fill) = fullest(fills, volume, CRITICAL)?;
     // What a restore has left is in no other snapshot, so it goes last.
-    let mut others = expiring.filter(|(name, _)| *name != BEFORE_RESTORE);
+    let mut others = expiring.filter(|(name, _)| !name.starts_with(BEFORE_RESTORE));
     let (name, _) = match others.clone().next_back() {
         Some(newest) if fill >= FULL => newest,
         // Until then one at a time: the last deletion may free enough.
@@ -94,10 +94,12 @@ fn due(state: &State, fills: &[(Disk, u64)], now: u64) -> Vec<Chore> {
             name: name.clone(),
             id: volume.id,
         };
-        if volume.past.until.is_some_and(|until| until <= now) {
+        if volume.past.until.is_some_and(|until| until <= now) && state.vm_using(name).is_none() {
             chores.push(Chore::DeleteVolume(named()));
         }
-        if let Some((snapshot, why)) = to_delete(volume, fills, now) {
+        if let Some((snapshot, why)) = to_delete(volume, fills, now)
+            && state.undo_snapshot(name) != Some(snapshot)
+        {
             chores.insert(0, Chore::Delete(named(), snapshot.to_owned(), why));
         }
         for (period, _) in volume

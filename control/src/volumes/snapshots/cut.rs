@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibody_client::vm_host::Quiesced;
 use unibody_dataplane::ids::{Generation, Version, VolumeId, VolumeIndex};
 use unibody_dataplane::plane::{CutError, Cutter, Plane};
 use unibody_state::{Command, Named, Part, Point, Purpose, Refused, SnapshotCommand};
@@ -10,6 +11,9 @@ use crate::random::random;
 
 /// How long the writes before a cut may take to become durable.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// So often a cut is made if the VM's TPM or UEFI variables have changed since they were saved. A guest that never stops
+/// changing them must not prevent its backups.
+const ATTEMPTS: u32 = 5;
 /// The answer if another attempt may succeed in a moment.
 pub(crate) const NOT_SERVED: &str = "a volume is being attached or detached: try again";
 
@@ -39,15 +43,37 @@ impl Cutting {
         self,
         commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
     ) -> Result<(), String> {
-        let versions = match self.purpose.needs_cut() {
-            true => {
-                let (versions, pause) = self.cutter.cut(STABLE_TIMEOUT).map_err(|error| match error {
-                    CutError::NotServed => NOT_SERVED.to_owned(),
-                    CutError::NotStable => format!("the current state cannot be kept, because {error}"),
-                })?;
-                tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
-                versions
+        self.run_with(|| None, commit)
+    }
+
+    fn cut(&self, quiesce: impl Fn() -> Option<Box<dyn Quiesced>>) -> Result<Vec<Version>, String> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let (guest, mut has_changed) = (quiesce(), false);
+            let cut = self.cutter.cut_and(STABLE_TIMEOUT, || {
+                has_changed = guest.is_some_and(|guest| guest.has_changed(attempts == ATTEMPTS))
+            });
+            let (versions, pause) = cut.map_err(|error| match error {
+                CutError::NotServed => NOT_SERVED.to_owned(),
+                CutError::NotStable => format!("the current state cannot be kept, because {error}"),
+            })?;
+            tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
+            if !has_changed || attempts == ATTEMPTS {
+                return Ok(versions);
             }
+            self.cutter.withdraw(&versions);
+        }
+    }
+
+    /// The same for the volumes of a running VM, which `quiesce` prepares.
+    pub(crate) fn run_with(
+        self,
+        quiesce: impl Fn() -> Option<Box<dyn Quiesced>>,
+        commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
+    ) -> Result<(), String> {
+        let versions = match self.purpose.needs_cut() {
+            true => self.cut(quiesce)?,
             false => self
                 .volumes
                 .iter()

@@ -9,3 +9,4 @@ mod salvage;
 mod snapshots;
 mod standby;
 mod tasks;
+mod vm_identity;

@@ -2,10 +2,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, from_value, json};
+use unibody_client::guest_files::FileSource;
 use unibody_client::tasks::{BackingUp, BackupChoice, Connecting, Restoring, Work};
 use unibody_client::{Client, Target};
 use unibody_jobs::Caller;
-use unibody_jobs::backup::{Access, Backup, ListBackups, Stored, is_vm, without_local_time};
+use unibody_jobs::backup::{Access, Backup, ListBackups, Stored, is_vm, last_named, without_local_time};
 use unibody_jobs::task::{Files, Remote};
 use unibody_state::Secret;
 
@@ -34,7 +35,7 @@ impl<'a> Far<'a> {
             Run { detach, .. } | Restore { detach, .. } => (*detach, true),
             Verify { detach, .. } | Forget { detach, .. } | Prune { detach } => (*detach, detach.detach),
             Connect => (DetachArgs::default(), true),
-            List { .. } => (DetachArgs::default(), false),
+            List { .. } | BackupCommand::Files { .. } => (DetachArgs::default(), false),
             Schedule(new) if new.sets() => (DetachArgs::default(), false),
             Schedule(_) | Disconnect | Scheduled { .. } => return Ok(None),
         };
@@ -53,7 +54,11 @@ impl<'a> Far<'a> {
         };
         let location = args.repository.place().location(&settings)?;
         let is_known = settings.repositories.contains(&location);
-        let may_open = !needs_node && !detach.is_bound(&client) && Access::is_within_reach(&location);
+        // This machine need not have libguestfs.
+        let may_open = !needs_node
+            && !matches!(args.command, BackupCommand::Files { .. })
+            && !detach.is_bound(&client)
+            && Access::is_within_reach(&location);
         let is_here = may_open || is_own && !is_known;
         Ok((!is_here).then(|| Far {
             args,
@@ -138,8 +143,22 @@ impl<'a> Far<'a> {
                     mirror: restore.mirror,
                     layout: restore.layout.clone().into(),
                     salvage: restore.salvage,
+                    replace: restore.replace,
                 });
                 self.task(work, |result| report_restore(&from_value(result)?, out))
+            }
+            BackupCommand::Files { backup, files } => {
+                let Backup { id, label, .. } = last_named(backup, volume, &self.list()?)?;
+                files.through(
+                    &self.client,
+                    &FileSource {
+                        name: label.name,
+                        volume,
+                        at: id,
+                        repository: repository(),
+                    },
+                    out,
+                )
             }
             BackupCommand::Forget { backup, .. } => {
                 self.task(Work::ForgetBackup(choice(Some(only(backup)?), None)), quietly)

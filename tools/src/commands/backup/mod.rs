@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Target;
 use unibody_client::backups::{STOP_TIMEOUT, UNPRUNED};
+use unibody_client::guest_files::FileSource;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
     Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored, Verified,
@@ -71,7 +72,14 @@ enum BackupCommand {
         #[command(flatten)]
         detach: DetachArgs,
     },
-    /// Restore a backup as a new VM or volume. Nothing is overwritten, and a VM is not started.
+    /// List the files inside a backup, or get one.
+    Files {
+        /// NAME or NAME@WHEN, as for restore.
+        backup: String,
+        #[command(flatten)]
+        files: super::files::FilesArgs,
+    },
+    /// Restore a backup as a new VM or volume, or with --replace over its VM. A VM is not started.
     Restore {
         #[command(flatten)]
         restore: RestoreArgs,
@@ -150,6 +158,9 @@ struct RestoreArgs {
     /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is listed.
     #[arg(long)]
     salvage: bool,
+    /// Overwrite the volumes of the stopped VM, which --as names if it was renamed. What they had is kept as a snapshot for 7 days.
+    #[arg(long, conflicts_with_all = ["salvage", "mirror", "socket"])]
+    replace: bool,
 }
 
 fn variable(name: &str) -> Result<Option<String>> {
@@ -250,8 +261,24 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 layout: restore.layout.clone().into(),
                 socket: restore.socket.clone(),
                 salvage: restore.salvage,
+                replace: restore.replace,
             };
             report_restore(&job.run(&args.node.target()?, caller)?, out)
+        }
+        BackupCommand::Files { backup, files } => {
+            let (name, at) = backup.split_once('@').unwrap_or((backup, "latest"));
+            let repository = Some(args.repository.to.clone().unwrap_or_default());
+            files.here(
+                &FileSource {
+                    name: name.into(),
+                    volume,
+                    at: at.into(),
+                    repository,
+                },
+                &access()?,
+                &any_target()?,
+                out,
+            )
         }
         BackupCommand::Prune { .. } => {
             prune(&access()?, &any_target()?, caller)?;

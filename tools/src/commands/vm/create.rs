@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 use unibody_client::api::ClusterStatus;
@@ -15,11 +16,11 @@ use unibody_client::{Client, guest_password};
 use unibody_jobs::Caller;
 use unibody_jobs::image::Format;
 use unibody_jobs::task::Files;
-use unibody_jobs::vm::create::{CreateVm, check_format, names_image};
+use unibody_jobs::vm::create::{CreateVm, check_format, names_image, volume_name};
 use unibody_jobs::vm::{keys, user_data};
-use unibody_state::{DEFAULT_NETWORK, FORMAT_WITH_FILTERS};
+use unibody_state::{DEFAULT_NETWORK, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS};
 use unibody_vmm_adapter::spec::{
-    Accelerator, Boot, CDROMS_MAX, Machine, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NetworkSpec, Publish,
+    Accelerator, Boot, Bus, CDROMS_MAX, Machine, Memory, NETWORKS_MAX, NetworkSpec, NicModel, Publish,
     VmSpec, VolumeSpec,
 };
 use unibody_vmm_adapter::{CloudInit, VmmKind};
@@ -32,6 +33,8 @@ use crate::output::{Out, parse_size};
 
 /// The value of `--network` for a VM without a network.
 const NO_NETWORK: &str = "none";
+/// What Windows 11 demands.
+const WINDOWS_DISK_BYTES: u64 = 64 << 30;
 
 #[derive(Args)]
 pub(crate) struct CreateArgs {
@@ -47,20 +50,23 @@ pub(crate) struct CreateArgs {
     /// The image of a CD-ROM, such as an installer: one of `unibody image list`, a file or a URL. Several can be given.
     #[arg(long, value_name = "IMAGE")]
     iso: Vec<String>,
-    /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image].
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present = "image")]
+    /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image, or 64G for Windows].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["image", "windows"])]
     disk: Option<u64>,
     /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code, or those of its image].
     #[arg(long)]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,
-    /// Virtual CPUs.
-    #[arg(long, default_value_t = 1, value_parser = flags::vm_cpus())]
-    cpus: u32,
-    /// Memory, for example 4G.
-    #[arg(long, default_value = "2G", value_parser = flags::vm_memory)]
-    memory: Memory,
+    /// Virtual CPUs [default: 1, or 2 with --windows --uefi].
+    #[arg(long, value_parser = flags::vm_cpus())]
+    cpus: Option<u32>,
+    /// Memory, for example 4G [default: 2G, or 4G with --windows --uefi].
+    #[arg(long, value_parser = flags::vm_memory)]
+    memory: Option<Memory>,
+    /// The image has its own users: give it no cloud-init.
+    #[arg(long, conflicts_with_all = ["ssh_key", "password", "user_data", "hostname"])]
+    no_cloud_init: bool,
     /// A file with public ssh keys for the login. Several can be given.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
@@ -82,6 +88,21 @@ pub(crate) struct CreateArgs {
     /// The guest is Windows: give it a clock in local time, and the interfaces of Hyper-V.
     #[arg(long)]
     windows: bool,
+    /// Give it a TPM 2.0 [default: with --windows --uefi].
+    #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    tpm: Option<bool>,
+    /// Boot only signed systems [default: with --windows --uefi].
+    #[arg(long, requires = "uefi", value_name = "on|off", num_args = 0..=1, default_missing_value = "on", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    secure_boot: Option<bool>,
+    /// Give it a port for the QEMU guest agent [default: with --iso, --windows or --vmm qemu].
+    #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    agent: Option<bool>,
+    /// The bus of its disk [default: virtio, or sata for a Windows installer without a second --iso for drivers].
+    #[arg(long, value_name = "virtio|sata", value_parser = flags::variant::<Bus>)]
+    bus: Option<Bus>,
+    /// The model of its network interfaces [default: virtio, or e1000e with a SATA disk].
+    #[arg(long, value_name = "virtio|e1000e|vmxnet3", value_parser = flags::variant::<NicModel>)]
+    nic: Option<NicModel>,
     /// Connect it to this network of the cluster, or to none. Several can be given [default: default, unless there is --tap].
     #[arg(long, value_name = "NAME|none")]
     network: Vec<String>,
@@ -92,7 +113,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     no_ha: bool,
     /// auto, kvm, or tcg for QEMU's emulation.
-    #[arg(long, default_value = "auto", value_parser = accelerator)]
+    #[arg(long, default_value = "auto", value_parser = flags::variant::<Accelerator>)]
     accelerator: Accelerator,
     /// Connect it to this tap device, which must exist on the node that runs it. Several can be given.
     #[arg(long)]
@@ -107,19 +128,9 @@ pub(crate) struct CreateArgs {
     detach: DetachArgs,
 }
 
-fn accelerator(text: &str) -> Result<Accelerator, serde_json::Error> {
-    serde_json::from_value(text.into())
-}
-
 impl CreateArgs {
     fn has_login(&self) -> bool {
         !self.ssh_key.is_empty() || self.password.is_some() || self.user_data.is_some()
-    }
-
-    /// The name of another volume of the VM. A long name of a VM is shortened to make room for the ending.
-    fn volume_name(&self, ending: &str) -> String {
-        let name: String = self.name.chars().take(NAME_BYTES_MAX - ending.len()).collect();
-        name + ending
     }
 
     fn networks(&self) -> Result<Vec<NetworkSpec>> {
@@ -142,8 +153,8 @@ impl CreateArgs {
         Ok(networks.chain(taps).collect())
     }
 
-    /// The VM's specification.
-    fn spec(&self, caller: &Caller) -> Result<VmSpec> {
+    /// The VM's specification. Its defaults are those that all nodes of a cluster with this format know.
+    fn spec(&self, format: u32, caller: &Caller) -> Result<VmSpec> {
         let needs_qemu = !self.iso.is_empty() || self.accelerator == Accelerator::Tcg;
         if needs_qemu && self.vmm == Some(VmmKind::CloudHypervisor) {
             bail!("--iso and --accelerator tcg need QEMU: leave out --vmm cloud-hypervisor");
@@ -151,7 +162,7 @@ impl CreateArgs {
         if self.iso.len() > CDROMS_MAX {
             bail!("--iso can be given {CDROMS_MAX} times at most");
         }
-        let networks = self.networks()?;
+        let mut networks = self.networks()?;
         if networks.len() > NETWORKS_MAX {
             bail!("--network and --tap can be given {NETWORKS_MAX} times in all");
         }
@@ -180,54 +191,78 @@ impl CreateArgs {
             password,
             user_data,
         };
+        let has_defaults = format >= FORMAT_WITH_GUESTS && self.vmm != Some(VmmKind::CloudHypervisor);
+        let is_windows = has_defaults && self.windows;
+        // It refuses to be installed with less.
+        let is_windows_11 = is_windows && self.uefi;
+        let (cpus, memory) = if is_windows_11 { (2, 4 << 30) } else { (1, 2 << 30) };
+        let lacks_drivers = is_windows && self.image.is_none() && self.iso.len() == 1;
+        let (vcpus, bus) = (
+            self.cpus.unwrap_or(cpus),
+            self.bus
+                .unwrap_or(if lacks_drivers { Bus::Sata } else { Bus::Virtio }),
+        );
+        for nic in &mut networks {
+            nic.model = self.nic.unwrap_or(if bus == Bus::Sata {
+                NicModel::E1000e
+            } else {
+                NicModel::Virtio
+            });
+        }
         let volume = VolumeSpec {
-            name: self.name.clone(),
-            socket: PathBuf::new(),
-            queues: u16::try_from(self.cpus.min(4)).unwrap_or(1).max(1),
-            readonly: false,
+            queues: vcpus.clamp(1, 4) as u16,
+            bus,
+            ..VolumeSpec::new(&self.name)
         };
         Ok(VmSpec {
-            name: self.name.clone(),
-            vcpus: self.cpus,
-            memory: self.memory,
+            vcpus,
+            agent: self
+                .agent
+                .unwrap_or(has_defaults && (self.windows || !self.iso.is_empty() || self.vmm.is_some())),
+            generation_id: is_windows,
+            cdrom_drive: has_defaults,
             accelerator: self.accelerator,
             // The installed system may need the BIOS or the display after its CD-ROMs are ejected.
             vmm: self.vmm.or((!self.iso.is_empty()).then_some(VmmKind::Qemu)),
-            serial_log: None,
             ha: !self.no_ha,
             display: true,
             // Windows has no driver for it.
-            free_page_reporting: !self.windows,
+            free_page_reporting: !self.windows && format >= FORMAT_WITH_FILTERS,
             cdroms: (1..=self.iso.len())
-                .map(|number| self.volume_name(&format!(".iso{number}")))
+                .map(|number| volume_name(&self.name, &format!(".iso{number}")))
                 .collect(),
             publish: self.publish.clone(),
             boot: Boot {
                 uefi: self.uefi,
-                variables: self.uefi.then(|| self.volume_name(".uefi")),
+                variables: self.uefi.then(|| volume_name(&self.name, ".uefi")),
+                secure: self.secure_boot.unwrap_or(is_windows_11),
+                tpm: self
+                    .tpm
+                    .unwrap_or(is_windows_11)
+                    .then(|| volume_name(&self.name, ".tpm")),
                 ..Boot::default()
             },
             machine: Machine {
                 windows: self.windows,
                 ..Machine::default()
             },
-            cloud_init: (self.image.is_some() || self.has_login() || self.hostname.is_some())
-                .then_some(cloud_init),
+            cloud_init: (self.image.is_some() && !self.no_cloud_init
+                || self.has_login()
+                || self.hostname.is_some())
+            .then_some(cloud_init),
             volumes: vec![volume],
             networks,
-            cpu: None,
-            nodes: Vec::new(),
-            apart: None,
-            order: None,
-            balance: true,
+            ..VmSpec::new(&self.name, self.memory.unwrap_or(Memory(memory)))
         })
     }
 }
 
 /// Makes the volumes and the VM, or nothing, and starts the VM.
 pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out: Out) -> Result<()> {
-    if args.image.is_some() && args.iso.is_empty() && !args.has_login() {
-        bail!("nobody could log in: give --ssh-key ~/.ssh/id_ed25519.pub, --password, or --user-data");
+    if args.image.is_some() && args.iso.is_empty() && !args.has_login() && !args.no_cloud_init {
+        bail!(
+            "nobody could log in: give --ssh-key ~/.ssh/id_ed25519.pub, --password, or --user-data, or --no-cloud-init if the image has its own users"
+        );
     }
     let sources = args
         .image
@@ -244,14 +279,12 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
     let status = client.status()?;
     check_format(&status)?;
     let caller = out.caller();
-    let mut spec = args.spec(&caller)?;
-    spec.free_page_reporting &= status.format >= FORMAT_WITH_FILTERS;
     let job = CreateVm {
-        spec,
+        spec: args.spec(status.format, &caller)?,
         image: args.image.clone(),
         format: args.format,
         isos: args.iso.clone(),
-        disk: args.disk,
+        disk: args.disk.or(args.image.is_none().then_some(WINDOWS_DISK_BYTES)),
         mirror: args.mirror,
         layout: args.layout.clone().into(),
     };
@@ -371,7 +404,7 @@ mod tests {
         let words = ["create"].into_iter().chain(line.split(' '));
         <Command as clap::Parser>::try_parse_from(words)?
             .args
-            .spec(&Caller::default())
+            .spec(FORMAT_WITH_GUESTS, &Caller::default())
     }
 
     #[test]
@@ -384,6 +417,26 @@ mod tests {
             spec.vmm,
             Some(VmmKind::Qemu),
             "also after the CD-ROMs are ejected"
+        );
+    }
+
+    #[test]
+    fn windows_by_uefi_gets_what_its_installer_insists_on() {
+        let vm = spec("w --iso w.iso --windows --uefi").unwrap();
+        assert_eq!(
+            (vm.vcpus, vm.memory.0, vm.boot.secure, vm.boot.tpm.as_deref()),
+            (2, 4 << 30, true, Some("w.tpm"))
+        );
+        assert_eq!(
+            (vm.volumes[0].bus, vm.networks[0].model),
+            (Bus::Sata, NicModel::E1000e)
+        );
+        let vm = spec("w --iso w.iso --iso drivers.iso --windows --uefi --tpm off").unwrap();
+        assert_eq!((vm.volumes[0].bus, vm.boot.tpm), (Bus::Virtio, None));
+        assert_eq!(
+            spec("a --image a.raw --uefi").unwrap().emulated_key(),
+            None,
+            "Cloud Hypervisor can run it"
         );
     }
 
@@ -438,7 +491,7 @@ mod tests {
 
     #[test]
     fn an_oversized_definition_is_refused_before_the_import() {
-        let name = "n".repeat(NAME_BYTES_MAX);
+        let name = "n".repeat(unibody_state::NAME_BYTES_MAX);
         let mut spec = spec(&format!("{name} --image a.raw --uefi --iso a.iso")).unwrap();
         check(&spec.to_toml().unwrap()).unwrap();
         let cloud_init = spec.cloud_init.as_mut().unwrap();

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::builder::BoolishValueParser;
 use serde_json::{Value, json};
 use unibody_client::Client;
 use unibody_client::api::VmDefinition;
 use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::text::size;
 use unibody_jobs::host;
-use unibody_vmm_adapter::spec::Memory;
+use unibody_vmm_adapter::spec::{Bus, Memory, NicModel};
 use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 
 use crate::flags;
@@ -76,6 +77,30 @@ pub(super) struct SetArgs {
     /// Virtual CPUs.
     #[arg(long, group = "change", value_parser = flags::vm_cpus())]
     cpus: Option<u32>,
+    /// What to boot first: cdrom, network, disk, or disk:VOLUME. Several can be given, with commas.
+    #[arg(long, group = "change", value_name = "DEVICES", value_delimiter = ',')]
+    boot: Option<Vec<String>>,
+    /// The bus of all its disks.
+    #[arg(long, group = "change", value_name = "virtio|sata", value_parser = flags::variant::<Bus>)]
+    bus: Option<Bus>,
+    /// The model of all its network interfaces.
+    #[arg(long, group = "change", value_name = "virtio|e1000e|vmxnet3", value_parser = flags::variant::<NicModel>)]
+    nic: Option<NicModel>,
+    /// Whether it has a port for the QEMU guest agent.
+    #[arg(long, group = "change", value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    agent: Option<bool>,
+    /// Whether that freezes its file systems for snapshots and backups.
+    #[arg(long, group = "change", value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    freeze: Option<bool>,
+    /// Whether it is protected from deletion, and from being overwritten by a backup.
+    #[arg(long, group = "change", value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    protect: Option<bool>,
+    /// Any text about it.
+    #[arg(long, group = "change", value_name = "TEXT", allow_hyphen_values = true)]
+    notes: Option<String>,
+    /// All its tags, with commas. An empty text removes them.
+    #[arg(long, group = "change", value_delimiter = ',')]
+    tags: Option<Vec<String>>,
 }
 
 /// `vm set`.
@@ -85,13 +110,48 @@ pub(super) fn set(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
     let mut new = old.clone();
     new.memory = args.memory.unwrap_or(old.memory);
     new.vcpus = args.cpus.unwrap_or(old.vcpus);
+    let words = |words: &Vec<String>| {
+        Vec::from_iter(
+            words
+                .iter()
+                .map(|word| word.trim().to_owned())
+                .filter(|word| !word.is_empty()),
+        )
+    };
+    new.tags = args.tags.as_ref().map_or(new.tags, words);
+    if let Some(order) = &args.boot {
+        // An imported VM may boot from its second disk, also after a boot from a CD-ROM.
+        let is_named = |entry: &String| entry.starts_with("disk:");
+        let kept = Vec::from_iter(
+            old.boot
+                .order
+                .iter()
+                .filter(|entry| is_named(entry) && !order.iter().any(is_named))
+                .cloned(),
+        );
+        new.boot.order = words(order);
+        let at = new.boot.order.iter().take_while(|entry| *entry != "disk").count();
+        new.boot.order.splice(at..at, kept);
+        // That is the default, and only that works under Cloud Hypervisor.
+        new.boot.order.pop_if(|last| last == "disk");
+    }
+    new.notes = args.notes.clone().unwrap_or(new.notes);
+    new.agent = args.agent.unwrap_or(old.agent);
+    new.freeze = args.freeze.unwrap_or(old.freeze);
+    new.protected = args.protect.unwrap_or(old.protected);
+    new.networks
+        .iter_mut()
+        .for_each(|nic| nic.model = args.nic.unwrap_or(nic.model));
     for volume in &mut new.volumes {
+        volume.bus = args.bus.unwrap_or(volume.bus);
         // A volume has at most one queue for each virtual CPU.
         volume.queues = volume.queues.min(new.vcpus.try_into()?);
     }
     let mut text = format!("{name}: cpus {}, memory {}", new.vcpus, size(new.memory.0));
     if new != old {
         client.define_vm(name, &VmDefinition::replacing(Some(stored), new.to_toml()?))?;
+    }
+    if !new.clone().pending(&old).is_empty() {
         text += &format!("; if it runs, `unibody vm reboot {name}` applies that");
     }
     out.done(
@@ -141,7 +201,7 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         let new = without_sockets(VmSpec::parse_unplaced(&definition)?);
         ensure!(
             new.name == name,
-            "a VM can not be renamed: keep `name = \"{name}\"`"
+            "a VM can not be renamed here: keep `name = \"{name}\"`, and use `unibody vm rename`"
         );
         if new != old {
             client.define_vm(name, &VmDefinition::replacing(Some(stored.clone()), definition))?;
@@ -193,12 +253,16 @@ fn run_editor(file: &Path) -> Result<()> {
 }
 
 /// Prints a specification: as a summary, or as its file.
-pub(super) fn show(spec: &VmSpec, as_toml: bool, out: Out) -> Result<()> {
+pub(super) fn show(spec: &VmSpec, pending: &[String], as_toml: bool, out: Out) -> Result<()> {
     let toml = spec.to_toml()?;
-    let text = if as_toml { toml.clone() } else { summary(spec) };
+    let waiting = crate::output::pending(&spec.name, pending);
+    let text = match as_toml {
+        true => waiting.map(|line| format!("# {line}\n")).unwrap_or_default() + &toml,
+        false => summary(spec) + &waiting.unwrap_or_default(),
+    };
     out.done(
         text.trim_end(),
-        &json!({ "vm": spec.name, "spec": spec, "toml": toml }),
+        &json!({ "vm": spec.name, "spec": spec, "toml": toml, "pending": pending }),
     )
 }
 
@@ -217,13 +281,41 @@ fn summary(spec: &VmSpec) -> String {
         _ if spec.boot.firmware.is_some() => row("boot", "own firmware"),
         _ => row("boot", "BIOS"),
     }
+    let optional = [
+        ("  secure", spec.boot.secure.then(|| "yes".to_owned())),
+        ("  order", Some(spec.boot.order.join(", "))),
+        ("tpm", spec.boot.tpm.clone()),
+        (
+            "agent",
+            spec.agent
+                .then(|| format!("yes; freezes for snapshots: {}", yes(spec.freeze))),
+        ),
+        ("protect", spec.protected.then(|| "yes".to_owned())),
+        ("tags", Some(spec.tags.join(", "))),
+        (
+            "notes",
+            Some(Vec::from_iter(spec.notes.lines()).join("\n         ")),
+        ),
+    ];
+    for (key, value) in optional {
+        value
+            .into_iter()
+            .filter(|value| !value.is_empty())
+            .for_each(|value| row(key, &value));
+    }
     if let Some(uuid) = &spec.machine.uuid {
         row("uuid", uuid);
     }
     row("display", yes(spec.display));
     row("ha", yes(spec.ha));
     for volume in &spec.volumes {
-        let mode = if volume.readonly { " (read-only)" } else { "" };
+        let mode = if volume.readonly {
+            " (read-only)"
+        } else if volume.bus == Bus::Sata {
+            " (SATA)"
+        } else {
+            ""
+        };
         row("disk", &format!("{}{mode}", volume.name));
     }
     for cdrom in &spec.cdroms {
@@ -233,6 +325,9 @@ fn summary(spec: &VmSpec) -> String {
         match &nic.network {
             Some(network) => row("network", network),
             None => row("tap", &nic.tap),
+        }
+        if nic.model != NicModel::Virtio {
+            row("  model", &crate::output::word(nic.model));
         }
         if !nic.addresses.is_empty() {
             row("  from", &nic.addresses.join(", "));

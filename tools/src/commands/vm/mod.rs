@@ -4,6 +4,8 @@
 mod console;
 mod create;
 mod definition;
+mod import;
+mod media;
 mod moves;
 mod remote;
 mod state;
@@ -55,6 +57,23 @@ pub(crate) struct VmArgs {
 enum VmCommand {
     /// Create a VM from a disk image or for an installer, and start it.
     Create(Box<CreateArgs>),
+    /// Import a VM from VMware, VirtualBox or Proxmox, with its disks and settings. It is not started.
+    Import(Box<import::ImportArgs>),
+    /// Put an ISO image into the CD-ROM drive of a VM, in place of the last one.
+    Insert(media::InsertArgs),
+    /// Eject all CD-ROMs of a VM.
+    Eject {
+        /// Its name.
+        name: String,
+    },
+    /// Rename a stopped VM. Its volumes and its earlier backups keep their names.
+    Rename {
+        /// Its name.
+        name: String,
+        /// The new name.
+        #[arg(value_parser = crate::flags::name)]
+        to: String,
+    },
     /// Make clones of a VM, each with its own disks and addresses. Nothing is copied, and the VM may be running.
     Clone {
         #[command(flatten)]
@@ -62,6 +81,9 @@ enum VmCommand {
         /// Start the clones.
         #[arg(long)]
         start: bool,
+        /// Give each a blank TPM, as for a template. Disks whose keys are in the TPM then need their recovery keys.
+        #[arg(long)]
+        new_tpm: bool,
     },
     /// Live-migrate a VM to another node, with a short pause. If the migration fails, the VM keeps running on the source.
     #[command(visible_alias = "migrate")]
@@ -118,13 +140,13 @@ enum VmCommand {
         /// Its name.
         name: String,
     },
-    /// Change the memory or the virtual CPUs of a cluster's VM. A running VM gets them at its next start.
+    /// Change the hardware, notes, tags or protection of a cluster's VM. A running VM gets new hardware at its next start.
     Set(definition::SetArgs),
     /// Delete a stopped VM of a cluster. Its volumes stay, unless --volumes is given.
     Delete {
         /// Its name.
         name: String,
-        /// Delete its disks, CD-ROMs and UEFI variables too, with all their data.
+        /// Delete its disks, CD-ROMs, UEFI variables and TPM too, with all their data.
         #[arg(long)]
         volumes: bool,
         /// Delete their snapshots too.
@@ -283,6 +305,10 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Start { on: Some(_), .. }
         | VmCommand::Vmms { on: Some(_) }
         | VmCommand::Create(_)
+        | VmCommand::Import(_)
+        | VmCommand::Insert(_)
+        | VmCommand::Eject { .. }
+        | VmCommand::Rename { .. }
         | VmCommand::Clone { .. }
         | VmCommand::Ssh(_)
         | VmCommand::Move(_)
@@ -299,7 +325,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Show { name, toml } => {
             let vmm = Some(vmm_of(root, &name)?.kind());
             let spec = root.spec(&name)?;
-            definition::show(&VmSpec { vmm, ..spec }, toml, out)?;
+            definition::show(&VmSpec { vmm, ..spec }, &[], toml, out)?;
         }
         VmCommand::Stop { name, guest } => {
             let stopped = vmm_of(root, &name)?.stop(&name, guest.timeout().into())?;
@@ -361,10 +387,10 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         } => {
             let vmm = vmm_of(root, &name)?;
             let spec = VolumeSpec {
-                name: volume,
                 socket: std::path::absolute(&socket)?,
                 queues: host::queues(queues, &root.spec(&name)?),
                 readonly,
+                ..VolumeSpec::new(&volume)
             };
             vmm.add_volume(&name, &spec)?;
             out.done("", &json!({ "vm": name, "added": spec.name }))?;
@@ -402,15 +428,37 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
     match command {
         VmCommand::Create(args) => create(client.clone(), node, &args, out)?,
         VmCommand::Worker(task) => worker::run(task)?,
-        VmCommand::Clone { clones, start } => {
+        VmCommand::Import(args) => import::run(client.clone(), node, *args, out)?,
+        VmCommand::Insert(args) => media::insert(&client, args, out)?,
+        VmCommand::Eject { name } => media::eject(&client, &name, out)?,
+        VmCommand::Rename { name, to } => {
+            client.rename_vm(&name, to.clone())?;
+            let text = format!(
+                "{to}: renamed. Earlier backups keep the name {name}, and stay until `unibody backup forget`"
+            );
+            out.done(&text, &json!({ "vm": to, "was": name }))?;
+        }
+        VmCommand::Clone {
+            clones,
+            start,
+            new_tpm,
+        } => {
             let clones = Clones::from(clones);
-            let vms = clones.of_vm(&(&client).into(), &out.caller())?;
+            let vms = clones.of_vm(new_tpm, &(&client).into(), &out.caller())?;
             for vm in vms.iter().filter(|_| start) {
                 client.start_vm(vm, None)?;
             }
             out.done("", &json!({ "of": clones.name, "vms": vms }))?;
         }
-        VmCommand::Show { name, toml } => definition::show(&definition::fetch(&client, &name)?.0, toml, out)?,
+        VmCommand::Show { name, toml } => {
+            let detail = client.vm(&name)?;
+            definition::show(
+                &host::spec_of(&detail.definition)?,
+                &detail.summary.pending,
+                toml,
+                out,
+            )?;
+        }
         VmCommand::Limit(args) => super::limit::of_vm(client, args, out)?,
         VmCommand::Move(args) => moves::run(&client, args, out)?,
         VmCommand::Edit { name } => definition::edit(&client, &name, out)?,

@@ -104,6 +104,10 @@ fn connections(vm: &VmSummary) -> String {
             ("network", &nic.network),
             ("tap", &nic.tap),
             ("address", &nic.address),
+            (
+                "the guest reports",
+                &Some(nic.reported.join(" ")).filter(|all| !all.is_empty()),
+            ),
             ("MAC", &nic.mac),
         ];
         let parts = parts
@@ -134,6 +138,13 @@ pub(super) fn text(detail: &VmDetail) -> String {
         text += &format!("\n{}", process_text("its process", &detail.process));
     }
     text += &connections(vm);
+    text.extend(crate::output::pending(&vm.name, &vm.pending).map(|line| format!("\n{line}")));
+    text.extend(vm.agent.map(|answers| {
+        format!(
+            "\nguest agent: {}",
+            if answers { "answers" } else { "does not answer" }
+        )
+    }));
     if let Some(why) = &vm.cut_off {
         text += &format!("\ncut off from the network: {why}");
     }

@@ -182,6 +182,24 @@ impl Index {
             .concat())
     }
 
+    /// Reads a file from an offset to the end of the part with that offset. The library keeps the last parts.
+    pub(in crate::backup) fn read_from(&self, files: &Files, path: &str, mut at: usize) -> Result<Bytes> {
+        for (id, length) in files.parts(path)?.iter().zip(self.lengths(files, path)?) {
+            if at < length {
+                let part = self
+                    .read_part(id)
+                    .with_context(|| format!("{path} is damaged or can not be read"))?;
+                ensure!(
+                    part.len() == length,
+                    "the index of the repository has a wrong size"
+                );
+                return Ok(part.slice(at..));
+            }
+            at -= length;
+        }
+        bail!("{path} has a wrong size")
+    }
+
     /// Reads what is intact of a file of `size` bytes. Returns its bytes, and the ranges that are lost and left as zeros.
     pub(in crate::backup) fn salvage(
         &self,

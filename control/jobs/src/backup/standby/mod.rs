@@ -231,6 +231,7 @@ impl Job<'_> {
 
     fn follow(&self) -> Result<Value> {
         let (name, mut old, status) = (self.name, self.client.standby(self.name)?, self.client.status()?);
+        let is_new = old.is_none();
         let (settings, was_leaving) = (
             self.settings(old.as_ref())?,
             old.take_if(|old| old.is_leaving && self.work.replace).is_some(),
@@ -249,6 +250,10 @@ impl Job<'_> {
         ensure!(
             vm.is_none() || self.work.replace,
             "this site has a VM {name}. If it runs at the other site now, --replace makes this one its standby, and keeps its disks as a snapshot"
+        );
+        ensure!(
+            !is_new || vm.is_none_or(|vm| !vm.protected),
+            "VM {name} is protected: end that first, with `unibody vm set {name} --protect off`"
         );
         ensure!(
             vm.is_none_or(|vm| vm.node.is_none()),

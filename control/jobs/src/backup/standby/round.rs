@@ -14,24 +14,14 @@ use unibody_client::status::VolumeStatus;
 use unibody_state::{RecoveryPoint, Standby, StandbyCommand};
 
 use super::Job;
-use crate::backup::manifest::{DEFINITION, Disk, Manifest, PIECE};
+use crate::backup::manifest::{DEFINITION, Disk, Manifest};
+use crate::backup::overwrite::{self, Local, Traffic};
 use crate::backup::repository::{Backup, Files, Index, Repository};
-use crate::image;
 use crate::space::{self, Space};
 use crate::volumes::default_code;
 
 /// How long the snapshot for finding a volume's changes outlasts a killed round.
 const SURVEY_SECONDS: u32 = 3600;
-
-/// The bytes that a round has moved.
-#[derive(Default, Serialize)]
-struct Traffic {
-    /// From the repository, uncompressed.
-    fetched: u64,
-    /// From volumes.
-    read: u64,
-    written: u64,
-}
 
 /// The outcome of a round.
 #[derive(Serialize)]
@@ -62,16 +52,6 @@ impl Contents {
     fn disk(&self, name: &str) -> Option<&Disk> {
         self.manifest.disks.iter().find(|disk| disk.name == name)
     }
-}
-
-/// What a volume has before a round.
-#[derive(Default)]
-struct Local<'a> {
-    size: u64,
-    /// Without it, zeros.
-    equals: Option<(&'a Disk, &'a Files)>,
-    /// The MiBs of each piece that may differ from that.
-    unknown: BTreeMap<u64, u16>,
 }
 
 impl Job<'_> {
@@ -159,60 +139,12 @@ impl Job<'_> {
     fn update(
         &self,
         index: &Index,
-        (disk, files): (&Disk, &Files),
+        new: (&Disk, &Files),
         local: Local<'_>,
         traffic: &mut Traffic,
     ) -> Result<()> {
-        let (
-            name,
-            Local {
-                size,
-                equals,
-                mut unknown,
-            },
-        ) = (&disk.name, local);
-        if size < disk.size {
-            self.target.resize_volume(name, disk.size)?;
-        }
-        // A volume cannot shrink. Its end becomes zeros.
-        let size = size.max(disk.size);
-        for &piece in disk
-            .pieces
-            .iter()
-            .chain(equals.iter().flat_map(|(old, _)| &old.pieces))
-        {
-            unknown.entry(piece).or_default();
-        }
-        let mut volume = image::connect(&self.target.local_socket(name)?)?;
-        ensure!(
-            volume.capacity() == size,
-            "the size of volume {name} is changing: try again"
-        );
-        for ((&piece, &mask), done) in unknown.iter().zip(1..) {
-            self.caller.check()?;
-            let (at, path) = (piece * PIECE, disk.path(piece));
-            let both = [equals, Some((disk, files))].map(|one| {
-                one.filter(|(disk, _)| disk.pieces.binary_search(&piece).is_ok())
-                    .map(|(_, files)| (files, &*path))
-            });
-            let read = |mask, bytes: &mut [u8]| {
-                image::read_parts(&mut volume, at, mask, bytes).map(|read| traffic.read += read as u64)
-            };
-            let patch = index.patch(both, size.saturating_sub(at).min(PIECE) as usize, mask, read)?;
-            ensure!(
-                patch.mask == 0 || !volume.is_read_only(),
-                "volume {name} is read-only here, and differs at the other site: remove the standby and this volume, and follow again"
-            );
-            traffic.fetched += patch.fetched as u64;
-            traffic.written += image::overwrite_parts(&mut volume, at, patch.mask, &patch.bytes)?;
-            self.caller.progress(name, done, unknown.len() as u64);
-        }
-        self.caller.end_stage();
-        if !volume.is_read_only() {
-            volume.flush(0);
-            volume.finish(1)?;
-        }
-        Ok(())
+        let mut volume = overwrite::connect(self.target, new.0, local.size)?;
+        overwrite::run(index, new, local, &mut volume, traffic, self.caller)
     }
 
     pub(super) fn round(&self, standby: &Standby, repository: &Repository) -> Result<Applied> {

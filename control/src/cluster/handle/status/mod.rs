@@ -72,6 +72,7 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
             })
         }),
     };
+    status.warnings.extend(warnings::firmwares(state, &reported));
     let volumes = status.volumes.iter().map(|one| &one.volume);
     status.warnings.extend(conditions::backlog_warnings(volumes));
     let others = [conditions::of_standbys(&status), conditions::of_shutdown(&status)]
@@ -304,6 +305,16 @@ pub(crate) fn vms(state: &State, reported: Option<&Reported>) -> Vec<VmSummary> 
                 if matches!(&*summary.state, "running" | "paused") {
                     summary.error = status.vm_errors.get(name).cloned();
                 }
+                if let Some(guest) = status.guests.get(name) {
+                    (summary.pending, summary.agent) = (guest.pending.clone(), guest.agent);
+                    for nic in &mut summary.nics {
+                        nic.reported = nic
+                            .mac
+                            .as_ref()
+                            .and_then(|mac| guest.addresses.get(mac).cloned())
+                            .unwrap_or_default();
+                    }
+                }
                 summary.cut_off = status.cut_off.get(name).cloned();
                 summary.moving = record
                     .moving()
@@ -320,7 +331,11 @@ pub(crate) fn vms(state: &State, reported: Option<&Reported>) -> Vec<VmSummary> 
                 summary.needs_operator = record.failover_wait().is_none();
                 summary.error = Some(on_silent_node(state, record, node));
             }
-            None => {}
+            None => {
+                summary.error = summary
+                    .error
+                    .or(state.check_restored(name).err().map(|why| why.to_string()))
+            }
         }
         summary
     };
@@ -333,10 +348,10 @@ fn on_silent_node(state: &State, vm: &Vm, node: NodeId) -> String {
     let next = match (vm.failover_wait(), vm.fence) {
         (Some(_), Fence::Seconds(seconds)) => {
             format!(
-                "{seconds} s after its last lease the VM is cut off from the network, and then taken from it"
+                "{seconds} s after its last lease the VM is cut off from the network, and then restarts on another node by itself"
             )
         }
-        (Some(_), _) => "The VM is taken from it when its lease has expired".into(),
+        (Some(_), _) => "The VM restarts on another node by itself when its lease has expired".into(),
         (None, _) => {
             let why = match (vm.ha, state.nodes.len() < HA_NODES_MIN) {
                 (false, _) => "it has `ha = false`",
@@ -407,6 +422,9 @@ pub(crate) fn vm(state: &State, name: &str, vm: &Vm, runs: Option<bool>) -> VmSu
         nics: vm.nics.iter().map(nic).collect(),
         publish: vm.publish.iter().map(ToString::to_string).collect(),
         ha: vm.ha,
+        tags: vm.labels.tags.clone(),
+        protected: vm.labels.protected,
+        restoring: vm.restoring.clone(),
         limit: (vm.limit != Default::default()).then(|| vm.limit.into()),
         moving: vm.moving().map(|open| of_move(state, name, open, None)),
         ..VmSummary::default()
@@ -435,6 +453,7 @@ pub(crate) fn of_move(state: &State, name: &str, last: &VmMove, source: Option<&
 
 fn nic(nic: &Nic) -> NicSummary {
     NicSummary {
+        reported: Vec::new(),
         network: nic.network().map(str::to_owned),
         tap: match &nic.link {
             Link::Tap(tap) => Some(tap.clone()),

@@ -6,6 +6,7 @@ use unibody_client::api::DiskSummary;
 use unibody_client::status::plain_among_encrypted;
 use unibody_state::{NodeId, State};
 
+use crate::cluster::handle::ask::Reported;
 use crate::cluster::handle::room;
 use crate::failure::name_of;
 use crate::raft;
@@ -40,6 +41,20 @@ pub(super) fn advice(state: &State, raft: &raft::Status, disks: &[DiskSummary]) 
             .filter_map(|one| crate::disks::growth_advice(&one.disk, Some(&one.node))),
     );
     all
+}
+
+/// A TPM measures the firmware, so its guest may not get its keys on a node with another.
+pub(super) fn firmwares(state: &State, reported: &Reported) -> Option<String> {
+    let (first, status) = reported
+        .iter()
+        .find(|(_, status)| status.guests.values().any(|guest| guest.tpm))?;
+    let (other, _) = reported.iter().find(|(node, other)| {
+        !state.is_witness(**node) && other.firmware.is_some() && other.firmware != status.firmware
+    })?;
+    let [first, other] = [first, other].map(|node| name_of(state, *node));
+    Some(format!(
+        "nodes {first} and {other} have different UEFI firmware, so a guest with a TPM may ask for its recovery key after a failover: install the same ovmf on all nodes"
+    ))
 }
 
 fn two_nodes(state: &State, voters: &[NodeId]) -> Option<String> {

@@ -1,6 +1,6 @@
 //! The source of a move: it copies the guest, holds its exports, and proposes the switch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -10,7 +10,9 @@ use unibody_client::moves::MoveProgress;
 use unibody_client::text::size;
 use unibody_client::vm_host::{NEEDS_UPGRADE, NicLink, Progress, not_served};
 use unibody_dataplane::frontend::Handle;
-use unibody_state::{Command, FORMAT_WITH_FILTERS, MigrationCommand, MoveCause, Verdict, VmMove};
+use unibody_state::{
+    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, MigrationCommand, MoveCause, Verdict, VmMove,
+};
 
 use super::link::{FRAME_MAX, Link, Word, within};
 use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
@@ -119,9 +121,15 @@ impl<'a> Source<'a> {
             .get(name)
             .filter(|vm| placement(&context.state_dir, name) == Some(vm.epoch));
         let vm = vm.ok_or("it is about to be restarted")?;
-        if needs.volumes.len() != vm.spec.volumes.len()
-            || !needs.volumes.iter().all(|has| vm.spec.volumes.contains(has))
-        {
+        // An edit that waits for a restart may have added and removed volumes.
+        let can_move = match view.state.format >= FORMAT_WITH_GUESTS {
+            true => needs
+                .volumes
+                .iter()
+                .all(|has| view.state.vm_using(has).is_none_or(|user| user == name)),
+            false => BTreeSet::from_iter(&needs.volumes) == BTreeSet::from_iter(&vm.spec.volumes),
+        };
+        if !can_move {
             return Err(format!(
                 "it runs with other volumes than its definition has: `unibody vm reboot {name}` gives it those"
             ));
@@ -313,7 +321,10 @@ impl<'a> Source<'a> {
             return Err("another request to the VM has come".into());
         }
         for (export, volume) in self.exports.iter().zip(&self.note.volumes) {
-            if export.handle.disturbances() != export.disturbances || export.handle.has_failed() {
+            // A worker does not touch the memory of the guest, and may come and go.
+            if volume.is_disk && export.handle.disturbances() != export.disturbances
+                || export.handle.has_failed()
+            {
                 return Err(format!(
                     "disk {} was reset or disconnected during the copy, as when a guest boots: try again",
                     volume.config.name

@@ -66,10 +66,13 @@ impl Move<'_> {
                 .ok_or("the VM was deleted")?,
         );
         if theirs.number != number
-            || !theirs
-                .volumes
-                .iter()
-                .all(|volume| vm.spec.volumes.contains(&volume.config.name))
+            || !theirs.volumes.iter().all(|volume| {
+                cluster
+                    .view()
+                    .state
+                    .vm_using(&volume.config.name)
+                    .is_none_or(|user| user == self.name)
+            })
         {
             return Err("the source has sent another move".into());
         }

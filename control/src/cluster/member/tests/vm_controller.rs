@@ -144,13 +144,7 @@ impl VmHost for Nothing {
         Err("there is none".into())
     }
 
-    fn start(
-        &self,
-        _: &str,
-        _: &[(String, PathBuf)],
-        _: &[VmNic],
-        _: &dyn Fn(&str) -> u128,
-    ) -> Result<(), String> {
+    fn start(&self, _: &str, _: &[(String, PathBuf)], _: &[VmNic], _: u64) -> Result<(), String> {
         Ok(())
     }
 

@@ -79,6 +79,8 @@ fn alerts() -> Vec<AlertCommand> {
         from: "a@b".into(),
         to: "c@d".into(),
         user: Some("u".into()),
+        tls: None,
+        certificate: None,
         password: Some(secret()),
     };
     vec![
@@ -87,6 +89,7 @@ fn alerts() -> Vec<AlertCommand> {
             "w".into(),
             Channel::Webhook(Webhook {
                 url: url(),
+                format: None,
                 secret: Some(secret()),
             }),
         ),

@@ -19,6 +19,7 @@ fn commands() -> Vec<Command> {
         }],
         ha,
         rules: Default::default(),
+        labels: Default::default(),
     };
     let define = |replaces, options| {
         Command::DefineVm(DefineVm {

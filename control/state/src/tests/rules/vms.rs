@@ -61,6 +61,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             publish,
             ha,
             rules: Default::default(),
+            labels: Default::default(),
         }
     });
     prop_oneof![

@@ -1,0 +1,98 @@
+//! Makes a volume equal to a disk of a backup. Only what differs is fetched and written.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use serde::Serialize;
+use unibody_client::Target;
+
+use super::manifest::{Disk, PIECE};
+use super::repository::{Files, Index};
+use crate::caller::Caller;
+use crate::image;
+use crate::volume_io::Client;
+
+/// The bytes that were moved.
+#[derive(Default, Serialize)]
+pub(super) struct Traffic {
+    /// From the repository, uncompressed.
+    pub(super) fetched: u64,
+    /// From volumes.
+    pub(super) read: u64,
+    pub(super) written: u64,
+}
+
+/// What a volume has before.
+#[derive(Default)]
+pub(super) struct Local<'a> {
+    pub(super) size: u64,
+    /// Without it, zeros.
+    pub(super) equals: Option<(&'a Disk, &'a Files)>,
+    /// The MiBs of each piece that may differ from that.
+    pub(super) unknown: BTreeMap<u64, u16>,
+}
+
+/// Connects to the volume of a disk, and first enlarges it from `size` if it is too small.
+pub(super) fn connect(
+    target: &Target,
+    Disk {
+        name, size: wanted, ..
+    }: &Disk,
+    size: u64,
+) -> Result<Client> {
+    if size < *wanted {
+        target.resize_volume(name, *wanted)?;
+    }
+    let volume = image::connect(&target.local_socket(name)?)?;
+    ensure!(
+        volume.capacity() == size.max(*wanted),
+        "the size of volume {name} is changing: try again"
+    );
+    Ok(volume)
+}
+
+/// Writes and flushes the volume. It cannot shrink, so its end becomes zeros.
+pub(super) fn run(
+    index: &Index,
+    (disk, files): (&Disk, &Files),
+    Local {
+        equals, mut unknown, ..
+    }: Local<'_>,
+    volume: &mut Client,
+    traffic: &mut Traffic,
+    caller: &Caller,
+) -> Result<()> {
+    let (name, size) = (&disk.name, volume.capacity());
+    for &piece in disk
+        .pieces
+        .iter()
+        .chain(equals.iter().flat_map(|(old, _)| &old.pieces))
+    {
+        unknown.entry(piece).or_default();
+    }
+    for ((&piece, &mask), done) in unknown.iter().zip(1..) {
+        caller.check()?;
+        let (at, path) = (piece * PIECE, disk.path(piece));
+        let both = [equals, Some((disk, files))].map(|one| {
+            one.filter(|(disk, _)| disk.pieces.binary_search(&piece).is_ok())
+                .map(|(_, files)| (files, &*path))
+        });
+        let read = |mask, bytes: &mut [u8]| {
+            image::read_parts(volume, at, mask, bytes).map(|read| traffic.read += read as u64)
+        };
+        let patch = index.patch(both, size.saturating_sub(at).min(PIECE) as usize, mask, read)?;
+        ensure!(
+            patch.mask == 0 || !volume.is_read_only(),
+            "volume {name} is read-only here, and differs at the other site: remove the standby and this volume, and follow again"
+        );
+        traffic.fetched += patch.fetched as u64;
+        traffic.written += image::overwrite_parts(volume, at, patch.mask, &patch.bytes)?;
+        caller.progress(name, done, unknown.len() as u64);
+    }
+    caller.end_stage();
+    if !volume.is_read_only() {
+        volume.flush(0);
+        volume.finish(1)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Restores a backup over the volumes of its VM. The VM keeps its definition, its addresses, its snapshots and its schedules.
+//!
+//! What the volumes had stays as a snapshot. The control state keeps the VM from starting until all volumes are written, or have gone
+//! back to that snapshot. A volume serves one client, so a job that is connected to all of them has no rival.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use unibody_client::Target;
+use unibody_client::snapshots::Kind;
+use unibody_client::vms::RestoreStep;
+use unibody_state::{FORMAT_WITH_GUESTS, require_format};
+use unibody_vmm_adapter::VmSpec;
+
+use super::manifest::{DEFINITION, Disk, PIECE};
+use super::overwrite::{self, Local, Traffic};
+use super::repository::{Files, Index};
+use crate::caller::Caller;
+use crate::volume_io::Client;
+use crate::{host, space};
+
+/// How long the snapshot is kept, days.
+const SNAPSHOT_DAYS: u32 = 7;
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Writes a volume, and compares it with the backup. `snapshot` shows where it has data.
+fn write(
+    target: &Target,
+    index: &Index,
+    new: (&Disk, &Files),
+    volume: &mut Client,
+    snapshot: Option<&str>,
+    caller: &Caller,
+) -> Result<()> {
+    let (name, size) = (&new.0.name, volume.capacity());
+    let used = snapshot.and_then(|snapshot| target.changes(name, snapshot, None).ok());
+    let pieces = used.map_or_else(|| Vec::from_iter(0..size.div_ceil(PIECE)), |used| used.pieces);
+    let unknown = BTreeMap::from_iter(pieces.iter().chain(&new.0.pieces).map(|&piece| (piece, u16::MAX)));
+    let mut passes = [Traffic::default(), Traffic::default()];
+    for traffic in &mut passes {
+        overwrite::run(
+            index,
+            new,
+            Local {
+                size,
+                equals: None,
+                unknown: unknown.clone(),
+            },
+            volume,
+            traffic,
+            caller,
+        )?;
+    }
+    ensure!(
+        passes[1].written == 0,
+        "volume {name} does not return what was written: see `unibody status`"
+    );
+    Ok(())
+}
+
+/// Repeats a step that fails while a node has not noticed that a client is gone, or during an election.
+fn insist<T>(step: impl Fn() -> Result<T>) -> Result<()> {
+    let end = Instant::now() + STEP_TIMEOUT;
+    while let Err(error) = step() {
+        ensure!(Instant::now() < end, error);
+        std::thread::sleep(STEP_TIMEOUT / 100);
+    }
+    Ok(())
+}
+
+/// Returns the volumes that were written. `is_whole`: `disks` are all that the backup has.
+pub(super) fn run(
+    target: &Target,
+    (index, files): (&Index, &Files),
+    (disks, is_whole): (&[Disk], bool),
+    name: &str,
+    caller: &Caller,
+) -> Result<Vec<String>> {
+    let client = target.cluster()?;
+    require_format(client.status()?.format, FORMAT_WITH_GUESTS).map_err(anyhow::Error::msg)?;
+    let (detail, writable) = (client.vm(name)?, target.snapshots(Kind::Vm, name)?.volumes);
+    let (vm, now) = (detail.summary, host::spec_of(&detail.definition)?);
+    let then = VmSpec::parse_unplaced(&String::from_utf8(index.read(files, DEFINITION)?)?)?;
+    ensure!(
+        !vm.protected,
+        "VM {name} is protected: end that first, with `unibody vm set {name} --protect off`"
+    );
+    ensure!(
+        vm.state == "stopped",
+        "VM {name} is not stopped: stop it first, with `unibody vm stop {name}`"
+    );
+    ensure!(
+        then.machine.uuid.is_none() || then.machine.uuid == now.machine.uuid,
+        "the backup is of another VM than the present {name}, since their UUIDs differ: restore it as a new VM"
+    );
+    let boots = |spec: &VmSpec| {
+        (
+            spec.boot.uefi,
+            spec.boot.secure,
+            spec.volumes.first().map(|disk| disk.bus),
+        )
+    };
+    caller.warn_if((boots(&then) != boots(&now)).then(|| format!("VM {name} had another firmware or disk bus at the time of the backup: if it does not boot, change that back")));
+    let mut sizes = Vec::new();
+    for disk in disks.iter().filter(|disk| !then.cdroms.contains(&disk.name)) {
+        if !vm.volumes.contains(&disk.name) {
+            bail!(
+                "VM {name} does not have the backup's volume {}: add a volume of that name to it, or restore the backup as a new VM",
+                disk.name
+            );
+        }
+        if let Some(status) = target
+            .volume(&disk.name)?
+            .filter(|_| writable.contains(&disk.name))
+        {
+            sizes.push((disk, status.size));
+        }
+    }
+    let written = Vec::from_iter(sizes.iter().map(|(disk, _)| disk.name.clone()));
+    ensure!(
+        !written.is_empty(),
+        "the backup has no disk of VM {name} that can be written"
+    );
+    for volume in writable
+        .iter()
+        .filter(|volume| !written.contains(volume) && !now.cdroms.contains(volume))
+    {
+        if let Some(snapshot) = &vm.restoring {
+            bail!(
+                "an unfinished restore may have partly written volume {volume}, which this one leaves out: go back first, with `unibody snapshot restore {name} {snapshot}`"
+            );
+        }
+        caller.warn_if(is_whole.then(|| format!("volume {volume} is not in the backup, and stays as it is")));
+    }
+    // Connecting may grow a volume, which cannot be undone, so it follows the checks.
+    let mut volumes = Vec::new();
+    for (disk, size) in sizes {
+        volumes.push((disk, overwrite::connect(target, disk, size)?));
+    }
+    let generation = RandomState::new().hash_one(name);
+    let snapshot = vm
+        .restoring
+        .clone()
+        .unwrap_or_else(|| format!("before-restore-{:04x}", generation as u16));
+    if vm.restoring.is_none() {
+        let taken = target.take_snapshot(Kind::Vm, name, &snapshot, Some(SNAPSHOT_DAYS * 24 * 3600));
+        taken.context("what the VM has now can not be kept, so nothing was written")?;
+    }
+    client.mark_restore(
+        name,
+        &RestoreStep {
+            generation,
+            snapshot: Some(snapshot.clone()),
+            volumes: written.clone(),
+        },
+    )?;
+    let outcome = volumes.iter_mut().try_for_each(|(disk, volume)| {
+        let written = write(
+            target,
+            index,
+            (disk, files),
+            volume,
+            vm.restoring.is_none().then_some(&snapshot),
+            caller,
+        );
+        written.map_err(|error| space::explain(target, &disk.name, error))
+    });
+    if let Err(error) = outcome {
+        drop(volumes);
+        return Err(error.context(match insist(|| target.restore_snapshot(Kind::Vm, name, &snapshot, true)) {
+            Ok(()) => format!("VM {name} is as it was before the restore"),
+            Err(why) => format!("VM {name} is partly restored, and does not start until the restore is repeated (undoing it has failed: {why:#})"),
+        }));
+    }
+    insist(|| {
+        client.mark_restore(
+            name,
+            &RestoreStep {
+                generation,
+                snapshot: None,
+                volumes: Vec::new(),
+            },
+        )
+    })
+    .with_context(|| {
+        format!("the backup is written, but VM {name} does not start until the restore is repeated")
+    })?;
+    caller.warn(format!("the snapshot {snapshot} has what VM {name} had before, for {SNAPSHOT_DAYS} days or until the disks are nearly full"));
+    Ok(written)
+}

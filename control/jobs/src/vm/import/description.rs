@@ -1,0 +1,173 @@
+//! A VM as another hypervisor has described it, and what the parsers of these descriptions share.
+
+use anyhow::{Context, Result, ensure};
+use encoding_rs::{Encoding, WINDOWS_1252};
+use unibody_vmm_adapter::spec::NicModel;
+
+/// Longest description, bytes.
+pub(super) const BYTES_MAX: usize = 16 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Description {
+    pub(super) name: String,
+    pub(super) notes: String,
+    pub(super) tags: Vec<String>,
+    pub(super) cpus: u64,
+    /// Bytes.
+    pub(super) memory: u64,
+    pub(super) is_windows: bool,
+    pub(super) is_protected: bool,
+    pub(super) never_freezes: bool,
+    pub(super) has_uefi: bool,
+    pub(super) has_secure_boot: bool,
+    pub(super) has_tpm: bool,
+    /// As the guest shows it.
+    pub(super) uuid: Option<[u8; 16]>,
+    pub(super) disks: Vec<Disk>,
+    /// All files that it names, also those of disks that are not imported.
+    pub(super) files: Vec<String>,
+    pub(super) nics: Vec<Nic>,
+    /// As in `boot.order`, but with the keys of disks.
+    pub(super) order: Vec<String>,
+    pub(super) dropped: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Disk {
+    /// What the description calls it, such as `scsi0`.
+    pub(super) key: String,
+    /// Where its data was. An empty disk has none.
+    pub(super) file: Option<String>,
+    /// The size of an empty disk, bytes.
+    pub(super) size: u64,
+    pub(super) is_virtio: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Nic {
+    pub(super) network: String,
+    pub(super) mac: Option<[u8; 6]>,
+    pub(super) model: NicModel,
+}
+
+impl Description {
+    /// Adds an interface. Without our own model for its device it gets the one for which most guests have a driver.
+    pub(super) fn add_nic(&mut self, network: &str, mac: Option<&str>, device: &str) {
+        let model = match device.to_ascii_lowercase().split(' ').next().unwrap_or_default() {
+            "virtio" | "virtio-net" => NicModel::Virtio,
+            "vmxnet3" => NicModel::Vmxnet3,
+            "e1000e" | "" => NicModel::E1000e,
+            _ => {
+                self.dropped
+                    .push(format!("the network card {device}, which becomes an e1000e"));
+                NicModel::E1000e
+            }
+        };
+        let parsed = mac
+            .and_then(hex)
+            .filter(|mac: &[u8; 6]| mac[0] & 1 == 0 && *mac != [0; 6]);
+        self.dropped.extend(
+            mac.filter(|mac| parsed.is_none() && !mac.is_empty())
+                .map(|mac| format!("the invalid MAC {mac}")),
+        );
+        self.nics.push(Nic {
+            network: network.to_owned(),
+            mac: parsed,
+            model,
+        });
+    }
+
+    /// Takes a UUID that a hypervisor has put into SMBIOS byte by byte. Windows reads its first three fields as little-endian.
+    /// Linux does so since SMBIOS 2.6.
+    pub(super) fn set_raw_uuid(&mut self, text: &str, has_new_smbios: bool) {
+        self.uuid = hex(text);
+        if let Some(uuid) = self.uuid.as_mut().filter(|_| has_new_smbios || self.is_windows) {
+            [0..4, 4..6, 6..8]
+                .into_iter()
+                .for_each(|field| uuid[field].reverse());
+        }
+    }
+}
+
+/// Whether VMware's virtual hardware of this version has SMBIOS 2.7.
+pub(super) fn has_new_smbios(version: &str) -> bool {
+    version.parse().unwrap_or(u32::MAX) >= 13
+}
+
+/// Whether VMware's or VirtualBox's name of an operating system means Windows.
+pub(super) fn is_windows(system: &str) -> bool {
+    ["win", "longhorn", "microsoft"]
+        .iter()
+        .any(|start| system.to_ascii_lowercase().starts_with(start))
+}
+
+/// Hexadecimal bytes, with any of the usual separators.
+pub(super) fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let digits: Vec<_> = text
+        .chars()
+        .filter(|c| !" -:{}".contains(*c))
+        .map(|c| c.to_digit(16))
+        .collect::<Option<_>>()?;
+    (digits.len() == 2 * N)
+        .then(|| std::array::from_fn(|at| (digits[2 * at] << 4 | digits[2 * at + 1]) as u8))
+}
+
+/// Replaces each `mark` that two hexadecimal digits follow by that byte.
+pub(super) fn unescape(text: &str, mark: char) -> String {
+    let mut parts = text.split(mark);
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        match part.get(..2).and_then(hex::<1>) {
+            Some(byte) => bytes.extend(byte.iter().chain(&part.as_bytes()[2..])),
+            None => bytes.extend([mark as u8].iter().chain(part.as_bytes())),
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Whether a firmware is UEFI. `names` are the hypervisor's words for BIOS and UEFI.
+pub(super) fn is_uefi(firmware: Option<&str>, names: [&str; 2]) -> Result<bool> {
+    let firmware = firmware.unwrap_or(names[0]);
+    let found = names.iter().position(|name| name.eq_ignore_ascii_case(firmware));
+    found
+        .map(|at| at == 1)
+        .with_context(|| format!("its firmware {:?} is none of {names:?}", shown(firmware)))
+}
+
+pub(super) fn number(what: &str, text: &str) -> Result<u64> {
+    text.trim()
+        .parse()
+        .ok()
+        .with_context(|| format!("{what} is {:?}, which is not a number", shown(text)))
+}
+
+/// A text of a description, as it may be part of a message.
+pub(super) fn shown(text: &str) -> String {
+    text.chars()
+        .map(|c| if c.is_control() || c == '`' { ' ' } else { c })
+        .take(160)
+        .collect()
+}
+
+/// The text of a description. If that is not Unicode, its first line names its encoding.
+pub(super) fn decode(bytes: &[u8]) -> Result<String> {
+    ensure!(
+        bytes.len() <= BYTES_MAX,
+        "it has more than {} MiB, so it is no description",
+        BYTES_MAX >> 20
+    );
+    unibody_client::text::decode(bytes.to_vec()).or_else(|why| {
+        ensure!(!bytes.contains(&0), why);
+        let head = String::from_utf8_lossy(&bytes[..bytes.len().min(200)]);
+        let label = head
+            .split_once("encoding")
+            .and_then(|(_, rest)| rest.split(['"', '\'']).nth(1));
+        let named = label.and_then(|label| Encoding::for_label(label.trim_end_matches("-2000").as_bytes()));
+        Ok(named
+            .filter(|named| *named != encoding_rs::UTF_8)
+            .unwrap_or(WINDOWS_1252)
+            .decode(bytes)
+            .0
+            .into_owned())
+    })
+}

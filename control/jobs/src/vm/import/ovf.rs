@@ -1,0 +1,308 @@
+//! Reads an OVF description, with the extensions of VMware and VirtualBox. Namespaces differ between its versions, so they are ignored.
+
+use anyhow::{Context, Result, bail, ensure};
+use roxmltree::Node;
+
+use super::description::{Description, Disk, has_new_smbios, hex, is_windows, number, shown};
+use crate::image::xml;
+
+/// Most items of hardware.
+const ITEMS_MAX: usize = 1000;
+
+fn all<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
+    node.descendants()
+        .filter(move |node| node.tag_name().name() == name)
+}
+
+fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
+    node.children().find(|child| child.tag_name().name() == name)
+}
+
+fn text<'a>(node: Node<'a, 'a>, name: &str) -> Option<&'a str> {
+    Some(child(node, name)?.text()?.trim()).filter(|text| !text.is_empty())
+}
+
+fn value<'a>(node: Node<'a, 'a>, name: &str) -> Option<&'a str> {
+    node.attributes()
+        .find(|found| found.name() == name)
+        .map(|found| found.value())
+}
+
+fn bytes(what: &str, count: Option<&str>, unit: &str) -> Result<u64> {
+    let word = unit.replace(' ', "").to_ascii_lowercase();
+    let factor = match word.trim_end_matches('s') {
+        "byte" => Some(1),
+        "kilobyte" | "kb" => Some(1 << 10),
+        "megabyte" | "mb" => Some(1 << 20),
+        "gigabyte" | "gb" => Some(1 << 30),
+        other => other.strip_prefix("byte*").and_then(|power| {
+            let (base, exponent) = power.split_once('^').unwrap_or((power, "1"));
+            base.parse::<u64>().ok()?.checked_pow(exponent.parse().ok()?)
+        }),
+    };
+    let factor = factor.with_context(|| format!("{what} has the unknown unit {:?}", shown(unit)))?;
+    Ok(number(what, count.unwrap_or_default())?.saturating_mul(factor))
+}
+
+/// The id of the disk of an item.
+fn disk_id<'a>(item: Node<'a, 'a>) -> &'a str {
+    text(item, "HostResource")
+        .and_then(|path| path.rsplit('/').next())
+        .unwrap_or_default()
+}
+
+fn disk<'a>(root: Node<'a, 'a>, key: &str) -> Result<Disk> {
+    let missing = || format!("it uses the disk {:?}, and does not describe it", shown(key));
+    let disk = all(root, "Disk")
+        .find(|disk| value(*disk, "diskId") == Some(key))
+        .with_context(missing)?;
+    ensure!(
+        value(disk, "parentRef").is_none_or(str::is_empty),
+        "disk {} has only the changes to another: export a full clone",
+        shown(key)
+    );
+    let file = |id| {
+        value(
+            all(root, "File").find(|file| value(*file, "id") == Some(id))?,
+            "href",
+        )
+    };
+    let (file, size) = match value(disk, "fileRef").filter(|id| !id.is_empty()) {
+        Some(id) => (Some(file(id).with_context(missing)?.replace("%20", " ")), 0),
+        None => {
+            // An appliance may ask for the size at its deployment.
+            let default = |size: &str| {
+                value(
+                    all(root, "Property")
+                        .find(|one| value(*one, "key") == Some(size.trim_matches(['$', '{', '}'])))?,
+                    "value",
+                )
+            };
+            let size = value(disk, "capacity").map(|size| default(size).unwrap_or(size));
+            (
+                None,
+                bytes(
+                    "the size of a disk",
+                    size,
+                    value(disk, "capacityAllocationUnits").unwrap_or("byte"),
+                )?,
+            )
+        }
+    };
+    Ok(Disk {
+        key: key.to_owned(),
+        file,
+        size,
+        is_virtio: false,
+    })
+}
+
+/// The hardware of the default configuration.
+fn items<'a>(root: Node<'a, 'a>, system: Node<'a, 'a>) -> Result<Vec<Node<'a, 'a>>> {
+    let chosen = all(root, "Configuration")
+        .min_by_key(|one| value(*one, "default") != Some("true"))
+        .and_then(|one| value(one, "id"));
+    let section = all(system, "Item")
+        .next()
+        .and_then(|item| item.parent())
+        .context("it describes no hardware")?;
+    let items = Vec::from_iter(section.children().filter(|item| {
+        item.tag_name().name().ends_with("Item")
+            && value(*item, "bound").is_none_or(|bound| bound == "normal")
+            && value(*item, "configuration")
+                .is_none_or(|names| names.split_whitespace().any(|name| Some(name) == chosen))
+    }));
+    ensure!(
+        items.len() <= ITEMS_MAX,
+        "it has more than {ITEMS_MAX} items of hardware"
+    );
+    Ok(items)
+}
+
+fn read_vmware<'a>(vm: &mut Description, system: Node<'a, 'a>, items: &[Node<'a, 'a>]) {
+    let setting = |key| {
+        value(
+            system.descendants().find(|node| {
+                node.tag_name().name().ends_with("Config") && value(*node, "key") == Some(key)
+            })?,
+            "value",
+        )
+    };
+    vm.has_uefi = setting("firmware") == Some("efi");
+    vm.has_secure_boot = ["bootOptions.efiSecureBootEnabled", "uefi.secureBoot.enabled"]
+        .into_iter()
+        .filter_map(setting)
+        .any(|set| set.eq_ignore_ascii_case("true"));
+    let version = all(system, "VirtualSystemType").find_map(|kind| kind.text()?.trim().rsplit('-').next());
+    vm.set_raw_uuid(
+        setting("uuid").unwrap_or_default(),
+        has_new_smbios(version.unwrap_or_default()),
+    );
+    for section in all(system, "BootOrderSection").take(ITEMS_MAX) {
+        let item = items
+            .iter()
+            .find(|item| text(**item, "InstanceID") == value(section, "instanceId"));
+        vm.order.extend(match value(section, "type") {
+            Some("disk") => item.map(|item| format!("disk:{}", disk_id(*item))),
+            Some("cdrom") => Some("cdrom".into()),
+            Some("net") => Some("network".into()),
+            _ => None,
+        });
+    }
+}
+
+/// VirtualBox has its firmware, MACs and UUID only in a section of its own.
+fn read_virtualbox<'a>(vm: &mut Description, machine: Node<'a, 'a>, hardware: Node<'a, 'a>) {
+    let setting = |name, key| all(hardware, name).find_map(|node| value(node, key));
+    vm.is_windows |= value(machine, "OSType").is_some_and(is_windows);
+    vm.has_uefi = setting("Firmware", "type").is_some_and(|kind| kind.starts_with("EFI"));
+    // Only its UEFI variables have that setting.
+    vm.dropped
+        .extend(vm.has_uefi.then(|| "Secure Boot, if it was on".into()));
+    vm.has_tpm = setting("TrustedPlatformModule", "type").is_some_and(|kind| kind != "None");
+    let uuid = value(hardware, "uuid")
+        .or(value(machine, "uuid"))
+        .unwrap_or_default();
+    match setting("SmbiosUuidLittleEndian", "enabled") {
+        Some("true") => vm.uuid = hex(uuid),
+        _ => vm.set_raw_uuid(uuid, false),
+    }
+    for adapter in all(hardware, "Adapter").filter(|adapter| value(*adapter, "enabled") == Some("true")) {
+        let mode = adapter
+            .children()
+            .find(|mode| mode.is_element() && mode.tag_name().name() != "DisabledModes");
+        let network = mode.map_or("NAT", |mode| {
+            value(mode, "name")
+                .filter(|name| !name.is_empty())
+                .unwrap_or(mode.tag_name().name())
+        });
+        vm.add_nic(
+            network,
+            value(adapter, "MACAddress"),
+            value(adapter, "type").unwrap_or("Am79C973"),
+        );
+    }
+    vm.dropped.extend(
+        ["Forwarding", "SharedFolder"]
+            .into_iter()
+            .flat_map(|name| all(hardware, name))
+            .map(|one| {
+                format!(
+                    "{} {}",
+                    one.tag_name().name(),
+                    value(one, "name").unwrap_or_default()
+                )
+            }),
+    );
+    let mut order = Vec::from_iter(all(hardware, "Order"));
+    order.sort_by_key(|entry| value(*entry, "position"));
+    vm.order.extend(
+        order
+            .into_iter()
+            .filter_map(|entry| match value(entry, "device")? {
+                "HardDisk" => Some("disk".into()),
+                "DVD" => Some("cdrom".into()),
+                "Network" => Some("network".into()),
+                _ => None,
+            }),
+    );
+}
+
+pub(super) fn parse(source: &str) -> Result<Description> {
+    let document = xml(source)?;
+    let root = document.root_element();
+    let is_system = |node: &Node<'_, '_>| {
+        node.tag_name().name() == "VirtualSystem" || value(*node, "type") == Some("ovf:VirtualSystem_Type")
+    };
+    let system = match Vec::from_iter(root.descendants().filter(is_system))[..] {
+        [system] => system,
+        [] => bail!("it describes no VM"),
+        ref several => bail!("it describes {} VMs: export them one by one", several.len()),
+    };
+    let mut vm = Description {
+        name: text(system, "Name")
+            .or(value(system, "id"))
+            .unwrap_or_default()
+            .to_owned(),
+        notes: all(system, "Annotation")
+            .find_map(|note| note.text())
+            .unwrap_or_default()
+            .to_owned(),
+        cpus: 1,
+        is_windows: child(system, "OperatingSystemSection")
+            .and_then(|os| value(os, "osType").or(text(os, "Description")))
+            .is_some_and(is_windows),
+        files: all(root, "File")
+            .filter_map(|file| value(file, "href"))
+            .map(str::to_owned)
+            .collect(),
+        ..Description::default()
+    };
+    let (items, mut disks) = (items(root, system)?, Vec::new());
+    let virtualbox =
+        child(system, "Machine").and_then(|machine| Some((machine, child(machine, "Hardware")?)));
+    for &item in &items {
+        let (subtype, count) = (
+            text(item, "ResourceSubType").unwrap_or_default(),
+            text(item, "VirtualQuantity"),
+        );
+        // The numbers are those of CIM_ResourceAllocationSettingData.
+        match text(item, "ResourceType").unwrap_or_default() {
+            "3" | "4" if count.is_none() => {}
+            "3" => vm.cpus = number("the number of CPUs", count.unwrap_or_default())?,
+            "4" => vm.memory = bytes("the memory", count, text(item, "AllocationUnits").unwrap_or("MB"))?,
+            "10" if virtualbox.is_none() => vm.add_nic(
+                text(item, "Connection").unwrap_or("none"),
+                text(item, "Address").or(text(item, "MACAddress")),
+                subtype,
+            ),
+            "17" | "19" | "31" if !disk_id(item).is_empty() => disks.push(item),
+            "1" if subtype == "vmware.vtpm" => vm.has_tpm = true,
+            "1" if subtype == "vmware.vmci" => {}
+            "15" | "16" if disk_id(item).is_empty() => {}
+            "15" | "16" => {
+                let file = all(root, "File")
+                    .find(|file| value(*file, "id") == Some(disk_id(item)))
+                    .and_then(|file| value(file, "href"));
+                vm.dropped.push(format!(
+                    "the CD-ROM {} (unpack it with tar, add it as an image, and insert that)",
+                    file.unwrap_or(disk_id(item))
+                ));
+            }
+            "5" | "6" | "10" | "20" | "24" => {}
+            kind => vm.dropped.push(
+                text(item, "ElementName")
+                    .or(text(item, "Caption"))
+                    .map_or(format!("a device of type {kind}"), str::to_owned),
+            ),
+        }
+    }
+    let listed = disks.clone();
+    disks.sort_by_cached_key(|item| {
+        let controller = listed
+            .iter()
+            .position(|first| text(*first, "Parent") == text(*item, "Parent"));
+        (
+            controller,
+            text(*item, "AddressOnParent").and_then(|unit| unit.parse::<u32>().ok()),
+        )
+    });
+    vm.disks = disks
+        .into_iter()
+        .map(|item| disk(root, disk_id(item)))
+        .collect::<Result<_>>()?;
+    let unused = all(root, "Disk")
+        .filter_map(|disk| value(disk, "diskId"))
+        .filter(|id| vm.disks.iter().all(|disk| disk.key != *id));
+    vm.dropped
+        .extend(unused.map(|id| format!("the disk {id}, which is not attached")));
+    if all(system, "ProductSection").any(|section| child(section, "Property").is_some()) {
+        vm.dropped
+            .push("the properties that an appliance reads at its first boot".into());
+    }
+    match virtualbox {
+        Some((machine, hardware)) => read_virtualbox(&mut vm, machine, hardware),
+        None => read_vmware(&mut vm, system, &items),
+    }
+    Ok(vm)
+}

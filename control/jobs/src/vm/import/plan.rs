@@ -1,0 +1,262 @@
+//! Turns the description of another hypervisor's VM into a definition whose guest boots without new drivers.
+
+use anyhow::{Context, Result, bail, ensure};
+use unibody_client::api::ClusterStatus;
+use unibody_client::tasks::ImportChoices;
+use unibody_client::vms::ImportPlan;
+use unibody_state::{DEFAULT_NETWORK, VOLUME_BYTES_MAX, shell_word};
+use unibody_vmm_adapter::spec::{
+    Bus, CDROMS_MAX, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NOTES_BYTES_MAX, NetworkSpec, TAGS_MAX,
+    VOLUMES_MAX, is_tag,
+};
+use unibody_vmm_adapter::{VmSpec, VmmKind, VolumeSpec};
+
+use super::description::{Description, shown};
+use crate::vm::create::{check, volume_name};
+
+/// Most entries of the list of what is dropped, and most interfaces of a description.
+const LISTED_MAX: usize = 50;
+
+/// A name of ours that is like any other.
+fn name_like(text: &str) -> Option<String> {
+    let words = text
+        .split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c))
+        .filter(|word| !word.is_empty());
+    let name: String = Vec::from_iter(words)
+        .join("-")
+        .trim_start_matches(['.', '_', '-'])
+        .chars()
+        .take(NAME_BYTES_MAX)
+        .collect();
+    (!name.is_empty()).then_some(name)
+}
+
+fn hex(bytes: &[u8], separator: &str) -> String {
+    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).join(separator)
+}
+
+fn add_disks(spec: &mut VmSpec, vm: &Description, plan: &mut ImportPlan) -> Result<()> {
+    ensure!(
+        (1..=VOLUMES_MAX).contains(&vm.disks.len()),
+        "it has {} disks, and a VM has 1 to {VOLUMES_MAX}",
+        vm.disks.len()
+    );
+    for (at, disk) in vm.disks.iter().enumerate() {
+        ensure!(
+            disk.file.is_some() || (1..=VOLUME_BYTES_MAX).contains(&disk.size),
+            "disk {} has an impossible size",
+            shown(&disk.key)
+        );
+        let name = if at == 0 {
+            spec.name.clone()
+        } else {
+            volume_name(&spec.name, &format!(".disk{}", at + 1))
+        };
+        spec.volumes.push(VolumeSpec {
+            queues: spec.vcpus.clamp(1, 4) as u16,
+            ..VolumeSpec::new(&name)
+        });
+    }
+    // The disks that it boots from get the ports first.
+    let mut emulated = Vec::from_iter(
+        vm.disks
+            .iter()
+            .zip(&mut spec.volumes)
+            .filter(|(disk, _)| !disk.is_virtio),
+    );
+    emulated.sort_by_key(|(disk, _)| !vm.order.contains(&format!("disk:{}", disk.key)));
+    for (port, (_, volume)) in emulated.into_iter().enumerate() {
+        match port < CDROMS_MAX {
+            true => volume.bus = Bus::Sata,
+            false => plan.warnings.push(format!(
+                "disk {} needs a driver for virtio, because a VM has {CDROMS_MAX} SATA ports",
+                volume.name
+            )),
+        }
+    }
+    for entry in &vm.order {
+        let entry = match entry.strip_prefix("disk:") {
+            Some(key) => vm
+                .disks
+                .iter()
+                .position(|disk| disk.key == key)
+                .map(|at| format!("disk:{}", spec.volumes[at].name)),
+            None => Some(entry.clone()),
+        };
+        spec.boot
+            .order
+            .extend(entry.filter(|entry| !spec.boot.order.contains(entry)));
+    }
+    if spec.boot.order == ["disk"] {
+        spec.boot.order.clear();
+    }
+    Ok(())
+}
+
+fn add_networks(
+    spec: &mut VmSpec,
+    vm: &Description,
+    choices: &ImportChoices,
+    status: &ClusterStatus,
+    plan: &mut ImportPlan,
+) -> Result<()> {
+    ensure!(
+        vm.nics.len() <= LISTED_MAX,
+        "it has more than {LISTED_MAX} network interfaces"
+    );
+    for (number, nic) in (1..).zip(&vm.nics) {
+        let old = shown(&nic.network);
+        let same = status
+            .networks
+            .iter()
+            .map(|network| &network.name)
+            .find(|name| **name == old);
+        let new = choices
+            .networks
+            .get(&old)
+            .or(choices.networks.get("*"))
+            .or(same)
+            .map(String::as_str);
+        if !plan.networks.contains(&old) {
+            let flag = shell_word(&format!("{old}=NETWORK"));
+            plan.warnings.extend(new.is_none().then(|| format!("its network {old:?} becomes the NAT network {DEFAULT_NETWORK}: --network {flag} chooses another")));
+            plan.networks.push(old.clone());
+        }
+        if new == Some("none") || spec.networks.len() == NETWORKS_MAX {
+            plan.dropped.push(format!("interface {number}, in {old}"));
+            continue;
+        }
+        let mut mac = nic.mac.map(|mac| hex(&mac, ":"));
+        plan.dropped.extend(
+            mac.take_if(|_| choices.new_macs)
+                .map(|mac| format!("the MAC {mac}")),
+        );
+        let network = Some(new.unwrap_or(DEFAULT_NETWORK).to_owned());
+        spec.networks.push(NetworkSpec {
+            network,
+            mac,
+            model: nic.model,
+            ..NetworkSpec::default()
+        });
+    }
+    if let Some(unknown) = choices
+        .networks
+        .keys()
+        .find(|old| *old != "*" && !plan.networks.contains(old))
+    {
+        bail!("it has no network {unknown:?}, only {:?}", plan.networks);
+    }
+    Ok(())
+}
+
+fn warn(spec: &VmSpec, vm: &Description, warnings: &mut Vec<String>) {
+    let all = [
+        (
+            vm.is_windows && spec.sata_disks().next().is_some(),
+            "if Windows stops with INACCESSIBLE_BOOT_DEVICE, boot it once in Safe Mode, which enables its SATA driver",
+        ),
+        (
+            vm.has_tpm,
+            "its TPM is new and empty: suspend BitLocker before the export, or have the recovery key at hand",
+        ),
+        (
+            vm.has_uefi && !vm.is_windows,
+            "its UEFI boot entries and own keys stay behind, so the guest needs the fallback loader EFI/BOOT/BOOTX64.EFI",
+        ),
+        (
+            vm.nics.iter().any(|nic| nic.mac.is_none()),
+            "the description lacks a MAC, so the cluster chooses one",
+        ),
+        (
+            vm.uuid.is_none(),
+            "the description has no UUID, so the cluster chooses one",
+        ),
+        (
+            !spec.networks.is_empty(),
+            "its network cards are in other slots: the guest may need its addresses set again",
+        ),
+    ];
+    warnings.extend(
+        all.into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, text)| text.to_owned()),
+    );
+}
+
+/// The VM's disks are in the order of the description. `file` is the name of what is imported.
+pub(super) fn plan(
+    vm: &Description,
+    file: &str,
+    choices: &ImportChoices,
+    status: &ClusterStatus,
+) -> Result<(VmSpec, ImportPlan)> {
+    let stem = || name_like(file.rsplit('/').next()?.split('.').next()?);
+    let name = choices
+        .name
+        .clone()
+        .or(name_like(&vm.name))
+        .or_else(stem)
+        .unwrap_or_else(|| "imported".into());
+    let memory = vm
+        .memory
+        .checked_next_multiple_of(1 << 20)
+        .filter(|bytes| *bytes > 0)
+        .context("its memory is missing or impossible")?;
+    let mut spec = VmSpec::new(&name, Memory(memory));
+    let mut plan = ImportPlan {
+        vm: name.clone(),
+        definition: String::new(),
+        networks: Vec::new(),
+        dropped: vm
+            .dropped
+            .iter()
+            .take(LISTED_MAX)
+            .map(|what| shown(what))
+            .collect(),
+        warnings: Vec::new(),
+    };
+    plan.dropped
+        .extend((vm.dropped.len() > LISTED_MAX).then(|| format!("{} more", vm.dropped.len() - LISTED_MAX)));
+    plan.dropped.dedup();
+    // A name that is not valid here is kept in the notes.
+    let former = if vm.name == name || choices.name.is_some() && unibody_state::is_name(&vm.name) {
+        ""
+    } else {
+        &vm.name
+    };
+    spec.notes = format!("{former}\n{}", vm.notes)
+        .trim()
+        .replace(|c: char| c.is_control() && !"\n\t".contains(c), "");
+    plan.dropped
+        .extend((spec.notes.len() > NOTES_BYTES_MAX).then(|| "the end of its notes".into()));
+    spec.notes
+        .truncate(spec.notes.floor_char_boundary(NOTES_BYTES_MAX));
+    spec.tags = vm
+        .tags
+        .iter()
+        .filter(|tag| is_tag(tag))
+        .take(TAGS_MAX)
+        .cloned()
+        .collect();
+    (spec.vcpus, spec.protected, spec.vmm) = (
+        vm.cpus.try_into().unwrap_or(u32::MAX),
+        vm.is_protected,
+        Some(VmmKind::Qemu),
+    );
+    (spec.display, spec.agent, spec.cdrom_drive) = (true, true, true);
+    spec.freeze = !vm.never_freezes;
+    (spec.machine.windows, spec.generation_id) = (vm.is_windows, vm.is_windows);
+    spec.machine.uuid = vm.uuid.map(|uuid| {
+        [0..4, 4..6, 6..8, 8..10, 10..16]
+            .map(|field| hex(&uuid[field], ""))
+            .join("-")
+    });
+    (spec.boot.uefi, spec.boot.secure) = (vm.has_uefi, vm.has_uefi && vm.has_secure_boot);
+    spec.boot.variables = vm.has_uefi.then(|| volume_name(&name, ".uefi"));
+    spec.boot.tpm = vm.has_tpm.then(|| volume_name(&name, ".tpm"));
+    add_disks(&mut spec, vm, &mut plan)?;
+    add_networks(&mut spec, vm, choices, status, &mut plan)?;
+    warn(&spec, vm, &mut plan.warnings);
+    plan.definition = spec.to_toml()?;
+    check(&plan.definition).map(|_| (spec, plan))
+}

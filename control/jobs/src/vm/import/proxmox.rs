@@ -1,0 +1,173 @@
+//! Reads the configuration of a VM of Proxmox VE: its file in `/etc/pve/qemu-server`, or the output of `qm config`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+
+use super::description::{Description, Disk, hex, is_uefi, number, shown, unescape};
+
+const BUSES: [&str; 4] = ["ide", "sata", "scsi", "virtio"];
+/// The other keys that name a volume.
+const VOLUMES: [&str; 3] = ["efidisk", "tpmstate", "unused"];
+/// The keys that are read, and those that say nothing about the guest.
+const KNOWN: &str = "agent bios boot bootdisk cores description digest efidisk memory meta name ostype parent protection scsihw smbios \
+    sockets tags tpmstate vcpus vmgenid";
+
+/// An option in a value such as `local:disk,size=4G`.
+fn option<'a>(value: &'a str, name: &str) -> Option<&'a str> {
+    value
+        .split(',')
+        .find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
+/// The one option whose name may be left out.
+fn main_option<'a>(value: &'a str, name: &str) -> &'a str {
+    option(value, name)
+        .or(value.split(',').find(|part| !part.contains('=')))
+        .unwrap_or_default()
+}
+
+fn file_of(drive: &str) -> &str {
+    option(drive, "volume").unwrap_or(main_option(drive, "file"))
+}
+
+/// The kind and the number in a key such as `scsi10`.
+fn split(key: &str) -> (&str, Option<u32>) {
+    let kind = key.trim_end_matches(|c: char| c.is_ascii_digit());
+    (kind, key[kind.len()..].parse().ok())
+}
+
+fn add_nic(vm: &mut Description, key: &str, value: &str) {
+    let short = value
+        .split(',')
+        .filter_map(|part| part.split_once('='))
+        .find(|(_, mac)| mac.contains(':') && hex::<6>(mac).is_some());
+    let model = short
+        .map(|(model, _)| model)
+        .filter(|model| *model != "macaddr")
+        .unwrap_or(main_option(value, "model"));
+    let tag = option(value, "tag")
+        .map(|tag| format!(".{tag}"))
+        .unwrap_or_default();
+    vm.add_nic(
+        &format!("{}{tag}", option(value, "bridge").unwrap_or("nat")),
+        short.map(|(_, mac)| mac),
+        model,
+    );
+    for name in ["firewall", "link_down", "mtu", "rate", "trunks"] {
+        vm.dropped.extend(
+            option(value, name)
+                .filter(|set| *set != "0")
+                .map(|set| format!("{name}={set} of {key}")),
+        );
+    }
+}
+
+pub(super) fn parse(text: &str) -> Result<Description> {
+    let (mut vm, mut entries) = (Description::default(), BTreeMap::new());
+    let lines = || {
+        (1..)
+            .zip(text.lines().map(str::trim))
+            .filter(|(_, line)| !line.is_empty())
+    };
+    for (at, line) in lines().take_while(|(_, line)| !line.starts_with('[')) {
+        match line.strip_prefix('#') {
+            Some(note) if note.starts_with("qmdump#") || note.starts_with("vzdump#") => {}
+            Some(note) => vm.notes += &(unescape(note, '%') + "\n"),
+            None => {
+                let (key, value) = line
+                    .split_once(':')
+                    .with_context(|| format!("line {at} is not KEY: VALUE: {}", shown(line)))?;
+                let bare = value.split(" #").next().filter(|_| key != "description");
+                entries.insert(key.trim(), bare.unwrap_or(value).trim());
+            }
+        }
+    }
+    let get = |key: &str| entries.get(key).copied();
+    let count = |key| number(key, get(key).unwrap_or("1"));
+    ensure!(get("rootfs").is_none(), "it describes a container, not a VM");
+    ensure!(get("arch") != Some("aarch64"), "its guest is for ARM processors");
+    vm.name = get("name").unwrap_or_default().to_owned();
+    vm.notes += &unescape(get("description").unwrap_or_default(), '%');
+    vm.tags = get("tags")
+        .unwrap_or_default()
+        .split([';', ',', ' '])
+        .map(str::to_owned)
+        .collect();
+    vm.cpus = if get("vcpus").is_some() {
+        count("vcpus")?
+    } else {
+        count("sockets")?.saturating_mul(count("cores")?)
+    };
+    vm.memory =
+        number("memory", main_option(get("memory").unwrap_or("512"), "current"))?.saturating_mul(1 << 20);
+    vm.is_windows = get("ostype").is_some_and(|system| system.starts_with('w'));
+    vm.is_protected = get("protection") == Some("1");
+    vm.never_freezes = ["freeze-fs-on-backup", "freeze-fs"]
+        .iter()
+        .any(|name| get("agent").and_then(|agent| option(agent, name)) == Some("0"));
+    vm.has_uefi = is_uefi(get("bios"), ["seabios", "ovmf"])?;
+    vm.has_secure_boot = get("efidisk0").is_some_and(|disk| option(disk, "pre-enrolled-keys") == Some("1"));
+    vm.has_tpm = get("tpmstate0").is_some();
+    vm.uuid = get("smbios1").and_then(|value| hex(option(value, "uuid")?));
+    for name in ["family", "manufacturer", "product", "serial", "sku", "version"] {
+        let set = get("smbios1").and_then(|value| option(value, name));
+        vm.dropped.extend(set.map(|_| format!("{name} of smbios1")));
+    }
+    vm.files = entries
+        .iter()
+        .filter(|(key, _)| BUSES.iter().chain(&VOLUMES).any(|kind| *kind == split(key).0))
+        .map(|(_, value)| file_of(value).to_owned())
+        .collect();
+    let mut sorted = Vec::from_iter(&entries);
+    sorted.sort_by_key(|(key, _)| split(key));
+    for (&key, &value) in sorted {
+        let (file, is_cdrom) = (file_of(value), option(value, "media") == Some("cdrom"));
+        match split(key) {
+            ("net", Some(_)) => add_nic(&mut vm, key, value),
+            (bus, Some(_)) if BUSES.contains(&bus) && !is_cdrom && !file.contains("cloudinit") => {
+                vm.disks.push(Disk {
+                    key: key.into(),
+                    file: Some(file.into()),
+                    size: 0,
+                    is_virtio: bus == "virtio",
+                })
+            }
+            (kind, _)
+                if KNOWN.split(' ').any(|known| known == kind)
+                    || value == "0"
+                    || is_cdrom && file == "none" => {}
+            ("cipassword" | "sshkeys" | "args", _) => vm.dropped.push(key.into()),
+            _ => vm.dropped.push(format!("{key}: {value}")),
+        }
+    }
+    let sections = lines().filter(|(_, line)| line.starts_with('[') && !line.starts_with("[special:"));
+    vm.dropped.extend(sections.map(|(_, line)| {
+        if line == "[PENDING]" {
+            "its pending changes".into()
+        } else {
+            format!("the snapshot {line}")
+        }
+    }));
+    let boot = get("boot").unwrap_or("c");
+    let device = |key: &str| match get(key) {
+        Some(value) if option(value, "media") == Some("cdrom") => "cdrom".into(),
+        Some(_) if key.starts_with("net") => "network".into(),
+        _ => format!("disk:{key}"),
+    };
+    let letter = |letter| match letter {
+        'c' => Some(get("bootdisk").map_or("disk".into(), device)),
+        'd' => Some("cdrom".into()),
+        'n' => Some("network".into()),
+        _ => None,
+    };
+    vm.order = match option(boot, "order") {
+        Some(keys) => keys.split(';').take(64).map(device).collect(),
+        None => main_option(boot, "legacy")
+            .chars()
+            .take(4)
+            .filter_map(letter)
+            .collect(),
+    };
+    Ok(vm)
+}

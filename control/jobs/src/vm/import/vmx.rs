@@ -1,0 +1,177 @@
+//! Reads the `.vmx` file of a VM of ESXi, Workstation or Fusion.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::description::{Description, Disk, has_new_smbios, is_uefi, is_windows, number, shown, unescape};
+
+/// The buses of disks, in the order in which VMware's BIOS tries them.
+const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
+/// Devices that every VM has, or whose loss no guest notices.
+const PLAIN: [&str; 9] = [
+    "pcibridge",
+    "vmci",
+    "hpet",
+    "svga",
+    "vtpm",
+    "ehci",
+    "usb_xhci",
+    "usb:",
+    "usb_xhci:",
+];
+
+/// The keys are in lower case.
+fn entries(text: &str) -> Result<BTreeMap<String, String>> {
+    let mut entries = BTreeMap::new();
+    for (at, line) in (1..)
+        .zip(text.lines().map(str::trim))
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+    {
+        let entry = line
+            .split_once('=')
+            .and_then(|(key, value)| match value.trim().strip_prefix('"') {
+                Some(quoted) => Some((key, quoted.split_once('"')?.0)),
+                None => Some((key, value.split('#').next()?.trim())),
+            });
+        let (key, value) =
+            entry.with_context(|| format!("line {at} is not KEY = \"VALUE\": {}", shown(line)))?;
+        entries.insert(key.trim().to_ascii_lowercase(), unescape(value, '|'));
+    }
+    Ok(entries)
+}
+
+/// The kind of a device such as `scsi0:10`, and its numbers.
+fn split(device: &str) -> (&str, Vec<u32>) {
+    let (kind, numbers) = device.split_at(device.find(|c: char| c.is_ascii_digit()).unwrap_or(device.len()));
+    (
+        kind,
+        numbers
+            .split(':')
+            .filter_map(|number| number.parse().ok())
+            .collect(),
+    )
+}
+
+pub(super) fn parse(text: &str) -> Result<Description> {
+    let entries = entries(text)?;
+    let get = |key: &str| {
+        entries
+            .get(key)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    };
+    let is = |key: &str, value: &str| get(key).is_some_and(|found| found.eq_ignore_ascii_case(value));
+    let is_on = |key: &str| ["true", "yes", "1"].iter().any(|value| is(key, value));
+    let Some(memory) = get("memsize") else {
+        ensure!(
+            get("encryption.data").is_none(),
+            "it is encrypted: remove the encryption in VMware"
+        );
+        bail!("it has no memsize");
+    };
+    let mut vm = Description {
+        name: unescape(get("displayname").unwrap_or_default(), '%'),
+        notes: get("annotation").unwrap_or_default().to_owned(),
+        cpus: number("numvcpus", get("numvcpus").unwrap_or("1"))?,
+        memory: number("memsize", memory)?.saturating_mul(1 << 20),
+        is_windows: get("guestos").is_some_and(is_windows),
+        has_uefi: is_uefi(get("firmware"), ["bios", "efi"])?,
+        has_secure_boot: is_on("uefi.secureboot.enabled"),
+        has_tpm: is_on("vtpm.present") || is("managedvm.autoaddvtpm", "software"),
+        files: entries
+            .iter()
+            .filter(|(key, _)| key.ends_with(".filename"))
+            .map(|(_, file)| file.clone())
+            .collect(),
+        ..Description::default()
+    };
+    ensure!(
+        !get("guestos").is_some_and(|system| system.starts_with("arm-")),
+        "its guest is for ARM processors"
+    );
+    vm.set_raw_uuid(
+        get("uuid.bios").unwrap_or_default(),
+        has_new_smbios(get("virtualhw.version").unwrap_or_default()),
+    );
+    vm.dropped
+        .extend(get("checkpoint.vmstate").map(|_| "the memory of its suspended guest".to_owned()));
+    let mut devices = Vec::from_iter(
+        entries
+            .keys()
+            .filter(|key| is_on(key))
+            .filter_map(|key| key.strip_suffix(".present")),
+    );
+    devices.sort_by_key(|device| {
+        (
+            BUSES.iter().position(|bus| device.starts_with(bus)),
+            split(device),
+        )
+    });
+    for device in devices {
+        let of = |key| get(&format!("{device}.{key}"));
+        match split(device) {
+            ("ethernet", _) => {
+                let own = of("vnet").filter(|_| of("connectiontype") == Some("custom"));
+                let network = of("networkname")
+                    .or(of("dvs.portgroupid"))
+                    .or(own)
+                    .or(of("connectiontype"));
+                let generated =
+                    of("generatedaddress").filter(|_| !is(&format!("{device}.addresstype"), "static"));
+                vm.add_nic(
+                    network.unwrap_or("bridged"),
+                    generated.or(of("address")),
+                    of("virtualdev").unwrap_or("vlance"),
+                );
+                if is(&format!("{device}.startconnected"), "false") {
+                    vm.dropped.push(format!("that {device} was disconnected"));
+                }
+            }
+            (bus, numbers) if BUSES.contains(&bus) && numbers.len() == 2 => {
+                let kind = of("devicetype").unwrap_or("disk").to_ascii_lowercase();
+                if is(&format!("{bus}{}.present", numbers[0]), "false") {
+                    vm.dropped.push(format!("{device}, whose controller is off"));
+                } else if kind.contains("disk") {
+                    let file = Some(
+                        of("filename")
+                            .with_context(|| format!("disk {} has no file", shown(device)))?
+                            .to_owned(),
+                    );
+                    vm.disks.push(Disk {
+                        key: device.to_owned(),
+                        file,
+                        ..Disk::default()
+                    });
+                } else if kind == "cdrom-image" || !kind.contains("cdrom") {
+                    vm.dropped
+                        .push(format!("{device} with {}", of("filename").unwrap_or(&kind)));
+                }
+            }
+            (kind, _) if BUSES.contains(&kind) || PLAIN.contains(&kind) => {}
+            _ => vm.dropped.push(device.to_owned()),
+        }
+    }
+    let words = |text: &str| {
+        Vec::from_iter(
+            text.split(',')
+                .map(|word| word.trim().to_ascii_lowercase())
+                .take(16),
+        )
+    };
+    let disks = get("bios.hddorder").map(words).unwrap_or_default();
+    for word in words(get("bios.bootorder").unwrap_or("hdd")) {
+        match split(&word).0 {
+            "hdd" => vm.order.extend(
+                disks
+                    .iter()
+                    .map(|key| format!("disk:{key}"))
+                    .chain(["disk".into()]),
+            ),
+            "cdrom" => vm.order.push(word),
+            "ethernet" => vm.order.push("network".into()),
+            _ => {}
+        }
+    }
+    Ok(vm)
+}

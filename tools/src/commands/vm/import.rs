@@ -1,0 +1,107 @@
+//! `unibody vm import`: makes a VM of one from VMware, VirtualBox or Proxmox.
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use serde_json::json;
+use unibody_client::Client;
+use unibody_client::tasks::{ImportChoices, VmImporting, Work};
+use unibody_client::vms::ImportPlan;
+use unibody_jobs::task::Files;
+use unibody_jobs::vm::import::{ImportVm, check_is_archive};
+
+use crate::commands::detach::DetachArgs;
+use crate::commands::layout::LayoutArgs;
+use crate::flags;
+use crate::flags::node::NodeArgs;
+use crate::output::Out;
+
+#[derive(Args)]
+pub(super) struct ImportArgs {
+    /// An .ova file or its URL. On a node also an .ovf, a .vmx, or a .conf of Proxmox, with the disks beside it.
+    file: String,
+    /// Its name [default: the one it had].
+    #[arg(long, visible_alias = "as", value_parser = flags::name)]
+    name: Option<String>,
+    /// Connect what was in the network OLD to NEW, or to none. Without OLD= this applies to all. Several can be given [default: a network
+    /// of the same name, or default].
+    #[arg(long, value_name = "OLD=NEW")]
+    network: Vec<String>,
+    /// The file or block device of a disk that is not beside the description, as in scsi0=/mnt/vm-100-disk-0.qcow2. With none it is
+    /// left out. Several can be given.
+    #[arg(long, value_name = "KEY=PATH", value_parser = disk)]
+    disk: Vec<(String, String)>,
+    /// Let the cluster choose its MACs. Only admins can keep them.
+    #[arg(long)]
+    new_macs: bool,
+    /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code].
+    #[arg(long)]
+    mirror: Option<u32>,
+    #[command(flatten)]
+    layout: LayoutArgs,
+    /// Only print its definition and what is dropped.
+    #[arg(long, conflicts_with = "detach")]
+    dry_run: bool,
+    #[command(flatten)]
+    detach: DetachArgs,
+}
+
+fn disk(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=')
+        .map(|(key, path)| (key.into(), path.into()))
+        .ok_or("write KEY=PATH; --dry-run shows the keys")
+}
+
+pub(super) fn run(mut client: Client, node: &NodeArgs, args: ImportArgs, out: Out) -> Result<()> {
+    let networks = args
+        .network
+        .iter()
+        .map(|text| text.rsplit_once('=').unwrap_or(("*", text)));
+    let networks = networks
+        .map(|(old, new)| (old.trim().to_owned(), new.trim().to_owned()))
+        .collect();
+    let choices = ImportChoices {
+        name: args.name,
+        networks,
+        new_macs: args.new_macs,
+        mirror: args.mirror,
+        layout: args.layout.into(),
+    };
+    let caller = out.caller();
+    let plan: ImportPlan = if !args.dry_run && args.detach.cluster(node)?.is_some() {
+        check_is_archive(&args.file)?;
+        ensure!(args.disk.is_empty(), "an OVA has its disks: leave out --disk");
+        let mut files = Files::new(&client, &json!(choices).to_string());
+        let from = files.add(&args.file, Some(unibody_jobs::image::Format::Ova), &caller)?;
+        let Some(result) = args.detach.run(
+            &mut client,
+            &Work::ImportVm(VmImporting { from, choices }),
+            &files,
+            &caller,
+            out,
+        )?
+        else {
+            return Ok(());
+        };
+        serde_json::from_value(result)?
+    } else {
+        ImportVm {
+            choices,
+            disks: args.disk.into_iter().collect(),
+            is_dry_run: args.dry_run,
+        }
+        .run(&args.file, &(&client).into(), &caller)?
+    };
+    let (mut text, mark) = match args.dry_run {
+        true => (plan.definition.clone(), "# "),
+        false => (
+            format!(
+                "{0}: imported. Shut the original down, then run `unibody vm start {0}`",
+                plan.vm
+            ),
+            "",
+        ),
+    };
+    text.extend(plan.dropped.iter().map(|what| format!("\n{mark}dropped: {what}")));
+    text.extend(plan.warnings.iter().map(|what| format!("\n{mark}note: {what}")));
+    out.done(&text, &json!(plan))
+}
