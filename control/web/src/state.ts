@@ -34,7 +34,9 @@ export const openTasks = computed(() => tasks.value.filter(isOpen));
 /** Without what is unfinished, temporary, or only kept for clones. */
 const finished = computed(() => {
   const unfinished = new Set(openTasks.value.flatMap((task) => [...task.volumes, `task-${task.id}`]));
-  return allVolumes.value.filter(({ name }) => !unfinished.has(name) && !/^#|\.read-[0-9a-f]{16}$/.test(name));
+  return allVolumes.value.filter(
+    ({ name, past }) => !unfinished.has(name) && !past?.temporary && !/^#|\.read-[0-9a-f]{16}$/.test(name),
+  );
 });
 export const volumes = computed(() => finished.value.filter((volume) => !volume.past?.image));
 export const images = computed(() => finished.value.filter((volume) => volume.past?.image));
@@ -44,6 +46,9 @@ export const servers = computed(() =>
 
 export const ROLES: Role[] = ['viewer', 'operator', 'admin'];
 export const may = (role: Role) => !!me.value && ROLES.indexOf(me.value.role) >= ROLES.indexOf(role);
+export const FORMAT_WITH_GUESTS = 23;
+/** Whether all nodes know this control format. */
+export const hasFormat = (format: number) => (live.value?.status.format ?? 0) >= format;
 export const loadOf = (subject: string): Api['Load'] | undefined => live.value?.loads[subject];
 export const usedOf = (disk: Disk) => disk.capacity - (disk.free ?? disk.capacity);
 /** The cluster does not know it, or no longer, but its node lists it. */

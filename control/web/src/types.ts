@@ -28,27 +28,7 @@ export interface Backup {
   repository: string;
 }
 
-/** The keys of a VM's definition that the page knows. It keeps all others as they are. */
-export interface Spec {
-  name: string;
-  vcpus?: number;
-  memory: string | number;
-  vmm?: string;
-  ha?: boolean;
-  display?: boolean;
-  free_page_reporting?: boolean;
-  balance?: boolean;
-  nodes?: string[];
-  apart?: string;
-  order?: number;
-  cdroms?: string[];
-  publish?: string[];
-  boot?: { kernel?: string; uefi?: boolean; variables?: string };
-  machine?: { windows?: boolean };
-  cloud_init?: { instance: string; user?: string; ssh_keys?: string[]; user_data?: string };
-  volumes?: { name: string; queues?: number; socket?: string }[];
-  networks?: { network?: string; tap?: string; addresses?: string[]; allow?: string[] }[];
-}
+export type Spec = Api['VmSpec'];
 
 export interface VmDetail {
   definition: { spec: Spec; vmm?: string | null };

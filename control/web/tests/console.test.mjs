@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import * as access from './story/access.mjs';
+import * as chores from './story/chores.mjs';
 import { commands } from './story/commands.mjs';
 import * as disasters from './story/disasters.mjs';
 import * as failures from './story/failures.mjs';
@@ -21,6 +22,9 @@ const STORY = {
   'a definition replaces only the one that was read': vms.define,
   'a VM goes back to a snapshot, and is cloned': vms.snapshot,
   'a deleted VM comes back from its backup': vms.backup,
+  'an OVA is imported': chores.arrive,
+  'a VM gets an ISO, tags and another name': chores.label,
+  'a backup goes over its VM, and several VMs are deleted': chores.leave,
   'a volume is made, changed and deleted': vms.volumes,
   'a limit is set, shown and removed': vms.limit,
   'the overview leads to what is not protected': setup.unprotected,

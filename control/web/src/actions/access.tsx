@@ -191,18 +191,56 @@ export const certificateActions = () =>
       text: 'All nodes serve it for its names.',
       fields: [
         {
+          key: 'from',
+          label: 'Source',
+          type: 'cards',
+          choices: [
+            ['files', 'Files'],
+            ['text', 'Paste'],
+          ],
+        },
+        {
+          key: 'chainFile',
+          label: 'Certificate file',
+          type: 'attachment',
+          hint: 'PEM, DER, .p7b or .pfx, with any intermediate certificates.',
+          when: (v) => v.from === 'files',
+        },
+        {
+          key: 'keyFile',
+          label: 'Key file',
+          type: 'attachment',
+          optional: true,
+          hint: 'Unless the key is in the first file.',
+          when: (v) => v.from === 'files',
+        },
+        {
           key: 'chain',
           label: 'Certificate chain',
           type: 'lines',
-          hint: 'As PEM, followed by any intermediate certificates.',
+          hint: 'As PEM, with any intermediate certificates.',
+          when: (v) => v.from === 'text',
         },
-        { key: 'key', label: 'Private key', type: 'lines', hint: 'As PEM, without a passphrase.' },
+        { key: 'key', label: 'Private key', type: 'lines', optional: true, when: (v) => v.from === 'text' },
+        { key: 'passphrase', label: 'Passphrase', type: 'password', optional: true },
       ],
       plan: (v) =>
-        call<'NewCertificate'>(['certificate', 'set', 'CHAIN_FILE', 'KEY_FILE'], 'PUT', '/v1/certificate', {
-          chain: v.chain,
-          key: v.key,
-        }),
+        call<'NewCertificate'>(
+          [
+            'certificate',
+            'set',
+            'CHAIN_FILE',
+            !!(v.key || v.keyFile) && 'KEY_FILE',
+            flag('passphrase-file', v.passphrase && 'PASSPHRASE_FILE'),
+          ],
+          'PUT',
+          '/v1/certificate',
+          {
+            chain: v.chain || v.chainFile,
+            key: v.key || v.keyFile,
+            passphrase: v.passphrase || undefined,
+          },
+        ),
     },
     remove: {
       label: 'Remove',

@@ -14,8 +14,21 @@ export type Choice = string | [value: string, label: string];
 export interface Field {
   key: string;
   label: string;
-  type?: 'name' | 'number' | 'size' | 'password' | 'url' | 'email' | 'lines' | 'check' | 'file' | 'cards';
-  value?: string;
+  /** A `file` is uploaded in pieces. The value of an `attachment`, which is small, is its content as Base64. */
+  type?:
+    | 'attachment'
+    | 'name'
+    | 'number'
+    | 'size'
+    | 'password'
+    | 'url'
+    | 'email'
+    | 'lines'
+    | 'check'
+    | 'file'
+    | 'cards';
+  /** The default. It may depend on the fields before it. */
+  value?: string | ((values: Values) => string);
   choices?: Choice[];
   hint?: string;
   placeholder?: string;
@@ -33,7 +46,7 @@ export interface Field {
 
 export type Word = string | number | false | null | undefined | Word[];
 
-export type Step = { command: Word[] } & (
+export type Step = { commands: Word[][] } & (
   | { method: string; path: string; body?: unknown }
   | { work: Api['Work']; files: File[] }
 );
@@ -59,6 +72,10 @@ export interface Action {
   /** Each step needs the one before it. */
   inOrder?: boolean;
   plan: (values: Values, files: Files) => Step | Step[];
+  /** Is told which file is picked. */
+  onPick?: (picked?: Picked) => void;
+  /** The view that it opens in place of a form. */
+  opens?: string;
   /** The view to open afterwards. */
   next?: (values: Values) => string;
   /** Takes the last answer. What it returns replaces the form. */
@@ -74,9 +91,9 @@ export const call = <K extends keyof Api = never>(
   method: string,
   path: string,
   body?: NoInfer<Api[K]>,
-): Step => ({ command, method, path, body });
+): Step => ({ commands: [command], method, path, body });
 export const job = (command: Word[], work: Api['Work'], files: (Picked | undefined)[] = []): Step => ({
-  command,
+  commands: [command],
   work,
   files: files.flatMap((picked) => picked?.file ?? []),
 });
@@ -95,8 +112,9 @@ function quoted(word: Word): string[] {
 export const commandsOf = (steps: Step | Step[]) =>
   [steps]
     .flat()
-    .filter((step) => step.command.length)
-    .map((step) => ['unibody', ...quoted(step.command)].join(' '))
+    .flatMap((step) => step.commands)
+    .filter((command) => command.length)
+    .map((command) => ['unibody', ...quoted(command)].join(' '))
     .join('\n');
 
 export const pairOf = (choice: Choice) => (typeof choice === 'string' ? [choice, choice] : choice);
@@ -107,7 +125,9 @@ export function valuesOf(fields: Field[], typed: Values) {
   const values: Values = {};
   for (const field of fields)
     values[field.key] = isShown(field, values)
-      ? (typed[field.key] ?? field.value ?? pairOf(field.choices?.[0] ?? '')[0])
+      ? (typed[field.key] ??
+        (typeof field.value === 'function' ? field.value(values) : field.value) ??
+        pairOf(field.choices?.[0] ?? '')[0])
       : '';
   return values;
 }

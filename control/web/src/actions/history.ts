@@ -4,21 +4,21 @@ import { capital, date, scheduleText, url, words } from '../format';
 import { vms, volumes } from '../state';
 import type { Api, Backup, Subject } from '../types';
 import { type Action, call, type Field, flag, job, numberOf, table, type Values } from './action';
-import { layoutFields, layoutOf, NAME, repositoryField } from './parts';
+import { layoutFields, layoutOf, NAME, namesOf, repositoryField } from './parts';
 
 const role = 'operator';
 const PERIODS = ['hourly', 'daily', 'weekly'] as const;
 const ofVolume = ({ kind }: Subject) => kind === 'volume' && '--volume';
 export const snapshotsPath = ({ kind, name }: Subject) => url`/v1/snapshots/${kind}/${name}`;
 
-export function snapshotName(): Field {
+function snapshotName(): Field {
   const local = new Date(Date.now() - new Date().getTimezoneOffset() * 60_000);
   return { ...NAME, value: local.toISOString().slice(0, 19).replace('T', '-').replaceAll(':', '') };
 }
 
-export const snapshotStep = (of: Subject, v: Values) =>
+const snapshotStep = (of: Subject, v: Values) =>
   call<'NewSnapshot'>(['snapshot', 'take', of.name, v.name, ofVolume(of)], 'POST', snapshotsPath(of), { name: v.name });
-export const backupStep = (of: Subject, v: Values) =>
+const backupStep = (of: Subject, v: Values) =>
   job(['backup', 'run', of.name, flag('to', v.repository), ofVolume(of), !!v.full && '--full'], {
     backup: { name: of.name, repository: v.repository, volume: of.kind === 'volume', full: !!v.full },
   });
@@ -33,7 +33,7 @@ const keepFields = (keep: Api['Schedule']) =>
       value: String(keep[key] ?? 0),
     }),
   );
-const keepOf = (v: Values) => ({ hourly: Number(v.hourly), daily: Number(v.daily), weekly: Number(v.weekly) });
+export const keepOf = (v: Values) => ({ hourly: Number(v.hourly), daily: Number(v.daily), weekly: Number(v.weekly) });
 const keepFlags = (v: Values) => (scheduleText(keepOf(v)) ? PERIODS.map((period) => flag(period, v[period])) : '--off');
 const KEEPING =
   'One is taken in each period that keeps any, and older ones are deleted. Set all to zero to remove the schedule.';
@@ -79,14 +79,38 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
   fields: [
     { key: 'names', label: 'Name of the clone', value: `${name}-copy`, hint: 'Several names make several clones.' },
     { key: 'start', label: 'Start it', type: 'check', when: () => kind === 'vm' },
+    {
+      key: 'tpm',
+      label: 'Give it a blank TPM',
+      type: 'check',
+      more: true,
+      hint: 'If the VM has one. Disks that the old TPM unlocks then need their recovery keys.',
+      when: () => kind === 'vm',
+    },
   ],
   plan(v) {
     const names = words(v.names);
-    const command = [kind, 'clone', name, names, flag('snapshot', snapshot), !!v.start && '--start'];
+    const command = [
+      kind,
+      'clone',
+      name,
+      names,
+      flag('snapshot', snapshot),
+      !!v.start && '--start',
+      !!v.tpm && '--new-tpm',
+    ];
     return kind === 'vm'
-      ? job(command, { 'clone-vm': { name, clones: names, snapshot, start: !!v.start } })
+      ? job(command, { 'clone-vm': { name, clones: names, snapshot, start: !!v.start, new_tpm: !!v.tpm || undefined } })
       : call<'NewClones'>(command, 'POST', url`/v1/volumes/${name}/clone`, { names, snapshot });
   },
+});
+
+const browse = ({ kind, name }: Subject, at: string, repository = ''): Action => ({
+  label: 'Browse files',
+  title: `Browse the files of ${name}`,
+  role,
+  opens: url`#/files/${kind}/${name}/${at}?repository=${repository}`,
+  plan: () => [],
 });
 
 export function snapshotActions(of: Subject, snapshot: string) {
@@ -102,6 +126,7 @@ export function snapshotActions(of: Subject, snapshot: string) {
         call<'Restore'>(['snapshot', 'restore', of.name, snapshot, ofVolume(of)], 'POST', `${path}/restore`, {}),
     },
     clone: cloneAction(of, snapshot),
+    files: browse(of, snapshot),
     remove: {
       label: 'Delete',
       title: `Delete the snapshot ${snapshot}`,
@@ -130,6 +155,23 @@ export function backupActions({ name, id, vm, repository, time }: Backup) {
           restore: { ...choice, name: v.name, ...layoutOf(v).body },
         }),
     },
+    replace: {
+      label: 'Restore over the VM',
+      title: `Restore a backup over ${name}`,
+      role,
+      applies: vm,
+      fields: [
+        { key: 'vm', label: 'The name that the VM has now', choices: ['', ...namesOf(vms.value)], when: () => !exists },
+      ],
+      confirm: name,
+      text: `The VM has to be stopped. Its disks go back to ${date(time)}, and it keeps its definition and addresses. Its current state stays as a snapshot for 7 days, or until the disks are nearly full.`,
+      next: (v) => url`#/vms/${v.vm || name}/history`,
+      plan: (v) =>
+        job(['backup', 'restore', choice.backup, '--to', repository, '--replace', flag('as', v.vm)], {
+          restore: { ...choice, replace: true, name: v.vm || undefined },
+        }),
+    },
+    files: browse({ kind: vm ? 'vm' : 'volume', name }, id, repository),
     verify: {
       label: 'Verify',
       title: `Verify a backup of ${name}`,
@@ -177,6 +219,8 @@ export const repositoryActions = (repository: string) =>
     },
   });
 
+const PASSWORD_MIN = 12;
+const isShort = (v: Values) => !!v.again && v.password.length < PASSWORD_MIN;
 const isS3 = (v: Values) => v.location.startsWith('s3:');
 const isSftp = (v: Values) => v.location.startsWith('sftp:');
 
@@ -197,6 +241,8 @@ export const connectAction = (): Action => ({
       type: 'password',
       hint: 'Keep it outside the cluster too. Without it nothing can be restored.',
     },
+    { key: 'again', label: 'Password again', type: 'password' },
+    { key: 'exists', label: 'The repository exists, and has this short password', type: 'check', when: isShort },
     { key: 'id', label: 'Access key', half: true, when: isS3 },
     { key: 'secret', label: 'Secret key', type: 'password', half: true, when: isS3 },
     { key: 'key', label: 'Private SSH key', type: 'lines', when: isSftp },
@@ -208,6 +254,10 @@ export const connectAction = (): Action => ({
       when: isSftp,
     },
   ],
+  problem: (v) =>
+    v.password !== v.again
+      ? 'The two passwords differ.'
+      : isShort(v) && !v.exists && `A new repository needs a password of at least ${PASSWORD_MIN} characters.`,
   plan: (v) =>
     job(
       [

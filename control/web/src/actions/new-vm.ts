@@ -2,7 +2,7 @@
 
 import { stringify } from 'smol-toml';
 import { randomId, url, words } from '../format';
-import { images, live, may, networks } from '../state';
+import { FORMAT_WITH_GUESTS, hasFormat, images, may, networks } from '../state';
 import type { Spec } from '../types';
 import { type Action, type Choice, type Field, type Files, flag, job, sizeOf, type Values } from './action';
 import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
@@ -11,6 +11,10 @@ import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from '.
 const FORMAT_WITH_BALLOON = 20;
 
 const hasImage = (v: Values) => v.kind === 'image';
+const needsLogin = (v: Values) => hasImage(v) && !v.own;
+const isWindows11 = (v: Values) => v.guest === 'windows11';
+const forWindows11 = (v: Values) => (isWindows11(v) ? 'on' : '');
+const OPTION = { type: 'check', more: true } as const;
 
 function fields(): Field[] {
   const known = namesOf(networks.value);
@@ -39,16 +43,26 @@ function fields(): Field[] {
       when: (v) => v.kind !== 'empty',
     },
     ...sourceFields(),
+    {
+      key: 'guest',
+      label: 'Guest',
+      optional: true,
+      choices: [
+        ['', 'Linux or other'],
+        ['windows11', 'Windows 11 or Server, with TPM and Secure Boot'],
+        ['windows', 'Older Windows'],
+      ],
+    },
     { key: 'cpus', section: 'Hardware', label: 'CPUs', type: 'number', value: '2', min: 1, max: 254, half: true },
-    { key: 'memory', label: 'Memory', type: 'size', value: '2G', half: true },
+    { key: 'memory', label: 'Memory', type: 'size', value: (v) => (isWindows11(v) ? '4G' : '2G'), half: true },
     {
       key: 'disk',
       label: 'Disk',
       type: 'size',
-      value: '20G',
+      value: (v) => (hasImage(v) ? '' : v.guest ? '64G' : '20G'),
       half: true,
       optional: true,
-      hint: 'It takes only the space that is written.',
+      hint: 'It takes only the space that is written. If empty, it has the size of its image.',
     },
     {
       key: 'network',
@@ -57,8 +71,16 @@ function fields(): Field[] {
       choices: [...known, ['none', 'No network']],
       half: true,
     },
-    { key: 'user', section: 'Login', label: 'User', type: 'name', value: 'vm', half: true, when: hasImage },
-    { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: hasImage },
+    {
+      key: 'own',
+      section: 'Login',
+      label: 'The image has its own users',
+      type: 'check',
+      value: (v) => v.guest && 'on',
+      when: hasImage,
+    },
+    { key: 'user', label: 'User', type: 'name', value: 'vm', half: true, when: needsLogin },
+    { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: needsLogin },
     {
       key: 'keys',
       label: 'Public SSH keys',
@@ -66,7 +88,7 @@ function fields(): Field[] {
       optional: true,
       placeholder: 'ssh-ed25519 AAAA…',
       hint: 'One per line. A cloud image needs a key or a password.',
-      when: hasImage,
+      when: needsLogin,
     },
     ...layoutFields('Default', true),
     {
@@ -87,7 +109,7 @@ function fields(): Field[] {
       hint: 'Every node forwards the first port to the second port of the guest.',
       when: (v) => may('admin') && v.network !== 'none',
     },
-    { key: 'data', label: 'User data for cloud-init', type: 'lines', more: true, optional: true, when: hasImage },
+    { key: 'data', label: 'User data for cloud-init', type: 'lines', more: true, optional: true, when: needsLogin },
     {
       key: 'qemu',
       label: 'Always use QEMU',
@@ -96,8 +118,16 @@ function fields(): Field[] {
       hint: 'Only QEMU gives it a screen.',
       when: (v) => v.kind !== 'iso',
     },
-    { key: 'uefi', label: 'Boot by UEFI', type: 'check', more: true },
-    { key: 'windows', label: 'The guest is Windows', type: 'check', more: true },
+    { key: 'uefi', label: 'Boot by UEFI', ...OPTION, value: forWindows11 },
+    { key: 'secure', label: 'Secure Boot', ...OPTION, value: forWindows11, when: (v) => v.uefi },
+    { key: 'tpm', label: 'TPM 2.0', ...OPTION, value: forWindows11 },
+    {
+      key: 'sata',
+      label: 'The guest has no virtio drivers',
+      hint: 'It gets a SATA disk and an e1000e, which are slower.',
+      ...OPTION,
+      value: (v) => (v.guest && !v.drivers ? 'on' : ''),
+    },
     { key: 'ha', label: 'Restart it on another node if its node dies', type: 'check', value: 'on', more: true },
     { key: 'start', label: 'Start it now', type: 'check', value: 'on', more: true },
   ];
@@ -112,12 +142,21 @@ function specOf(v: Values, isos: unknown[]): Spec {
     vmm: isos.length || v.qemu ? 'qemu' : undefined,
     ha: !!v.ha,
     display: true,
-    free_page_reporting: (!v.windows && (live.value?.status.format ?? 0) >= FORMAT_WITH_BALLOON) || undefined,
+    free_page_reporting: (!v.guest && hasFormat(FORMAT_WITH_BALLOON)) || undefined,
     cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
     publish: words(v.publish),
-    boot: v.uefi ? { uefi: true, variables: volume('.uefi') } : {},
-    machine: { windows: !!v.windows },
-    cloud_init: hasImage(v)
+    ...(hasFormat(FORMAT_WITH_GUESTS) && {
+      cdrom_drive: true,
+      agent: !!(isos.length || v.qemu || v.guest),
+      generation_id: !!v.guest,
+    }),
+    boot: {
+      ...(v.uefi && { uefi: true, variables: volume('.uefi') }),
+      secure: !!v.secure || undefined,
+      tpm: v.tpm ? volume('.tpm') : undefined,
+    },
+    machine: { windows: !!v.guest },
+    cloud_init: needsLogin(v)
       ? {
           instance: randomId(),
           user: v.user,
@@ -128,8 +167,8 @@ function specOf(v: Values, isos: unknown[]): Spec {
           user_data: v.data || undefined,
         }
       : undefined,
-    volumes: [{ name: v.name, queues: Math.min(4, Number(v.cpus)) }],
-    networks: v.network === 'none' ? [] : [{ network: v.network }],
+    volumes: [{ name: v.name, queues: Math.min(4, Number(v.cpus)), bus: v.sata ? 'sata' : undefined }],
+    networks: v.network === 'none' ? [] : [{ network: v.network, model: v.sata ? 'e1000e' : undefined }],
   };
 }
 
@@ -147,7 +186,12 @@ function plan(v: Values, files: Files) {
       flag('user-data', v.data && 'USER_DATA_FILE'),
       words(v.publish).map((ports) => flag('publish', ports)),
       flag('vmm', v.qemu && 'qemu'),
-      [!!v.uefi && '--uefi', !!v.windows && '--windows', !v.ha && '--no-ha', !v.start && '--no-start'],
+      [!!v.own && '--no-cloud-init', flag('bus', v.sata ? 'sata' : v.guest && 'virtio')],
+      [
+        flag('tpm', v.tpm || (v.guest && v.uefi && 'off')),
+        flag('secure-boot', v.secure || (v.guest && v.uefi && 'off')),
+      ],
+      [!!v.uefi && '--uefi', !!v.guest && '--windows', !v.ha && '--no-ha', !v.start && '--no-start'],
     ],
     {
       'create-vm': {
@@ -173,7 +217,11 @@ export const newVmAction = (): Action => ({
   plan,
   problem: (v) =>
     hasImage(v)
-      ? !v.password && !v.keys && !v.data && 'Nobody could log in: give a password, an SSH key or user data.'
+      ? !v.own &&
+        !v.password &&
+        !v.keys &&
+        !v.data &&
+        'Nobody could log in: give a password, an SSH key or user data, or say that the image has its own users.'
       : !v.disk && 'Give the size of the disk.',
-  next: (v) => url`#/vms/${v.name}` + (!v.start ? '' : hasImage(v) ? '/console' : '/screen'),
+  next: (v) => url`#/vms/${v.name}` + (!v.start ? '' : needsLogin(v) ? '/console' : '/screen'),
 });

@@ -2,10 +2,11 @@
 
 import { get, hasStatus, request, revision, sleep } from '../api/client';
 import { sendFiles } from '../api/uploads';
-import { messageOf, randomId, url } from '../format';
+import { capital, messageOf, randomId, url } from '../format';
 import { isOpen } from '../state';
 import type { Task } from '../types';
-import { commandsOf, type Step } from './action';
+import { toast } from '../ui/toasts';
+import type { Step } from './action';
 
 export class Cancelled extends Error {}
 
@@ -14,7 +15,10 @@ async function awaitTask(id: string) {
     const task = await get<Task>(url`/v1/tasks/${id}`, { seconds: 15 }).catch((error) => {
       if (hasStatus(error, 401, 403, 404)) throw error;
     });
-    if (task?.state === 'done') return task.result;
+    if (task?.state === 'done') {
+      if (task.kind === 'restore' && task.notes.length) toast('warn', task.notes.map(capital).join('\n'));
+      return task.result;
+    }
     if (task?.state === 'cancelled') throw new Cancelled('The task was cancelled.');
     if (task && !isOpen(task)) throw new Error(task.error ?? 'The task has failed.');
     await sleep(700);
@@ -45,8 +49,7 @@ export async function runSteps(plan: Step | Step[], inOrder: boolean, onTask: (i
     const queue = steps.values();
     await Promise.all(
       Array.from({ length: AT_ONCE }, async () => {
-        for (const step of queue)
-          await runStep(step).catch((error) => errors.push(`\`${commandsOf(step)}\` ${messageOf(error)}`));
+        for (const step of queue) await runStep(step).catch((error) => errors.push(messageOf(error)));
       }),
     );
     if (errors.length)

@@ -14,8 +14,14 @@ function channelOf(v: Values): [Word, Api['Channel']] {
   if (v.kind === 'heartbeat') return [['--heartbeat', 'URL'], { heartbeat: v.url }];
   if (v.kind === 'webhook')
     return [
-      ['--webhook', 'URL', flag('secret-file', v.secret && 'SECRET_FILE')],
-      { webhook: { url: v.url, secret: v.secret || undefined } },
+      ['--webhook', 'URL', flag('secret-file', v.secret && 'SECRET_FILE'), flag('format', v.format)],
+      {
+        webhook: {
+          url: v.url,
+          secret: v.secret || undefined,
+          format: (v.format || undefined) as Api['Webhook']['format'],
+        },
+      },
     ];
   return [
     [
@@ -26,9 +32,19 @@ function channelOf(v: Values): [Word, Api['Channel']] {
       '--server',
       v.server || 'URL',
       !!v.user && ['--user', v.user, '--password-file', 'PASSWORD_FILE'],
+      flag('tls', v.tls),
+      flag('certificate', v.certificate && 'CERTIFICATE_FILE'),
     ],
     {
-      mail: { to: v.to, from: v.from, server: v.server, user: v.user || undefined, password: v.password || undefined },
+      mail: {
+        to: v.to,
+        from: v.from,
+        server: v.server,
+        user: v.user || undefined,
+        password: v.password || undefined,
+        tls: (v.tls || undefined) as Api['Mail']['tls'],
+        certificate: v.certificate || undefined,
+      },
     },
   ];
 }
@@ -45,7 +61,7 @@ export const newReceiverAction = (): Action => ({
       type: 'cards',
       choices: [
         ['mail', 'Mail\nBy your mail server'],
-        ['webhook', 'Webhook\nFor a chat or a pager'],
+        ['webhook', 'Webhook\nTeams, Slack, Discord or a pager'],
         ['heartbeat', 'Heartbeat\nCalled each minute while the cluster is up'],
       ],
     },
@@ -55,6 +71,39 @@ export const newReceiverAction = (): Action => ({
     { key: 'user', label: 'User', optional: true, half: true, when: isMail },
     { key: 'password', label: 'Password', type: 'password', optional: true, half: true, when: isMail },
     { key: 'url', label: 'URL', type: 'url', when: (v) => !isMail(v) },
+    {
+      key: 'tls',
+      label: 'TLS',
+      optional: true,
+      more: true,
+      choices: [
+        ['', 'Verify the certificate'],
+        ['unverified', 'Accept any certificate'],
+        ['off', 'Off'],
+      ],
+      when: (v) => isMail(v) && !v.user,
+    },
+    {
+      key: 'certificate',
+      label: 'Certificate of the server or its authority',
+      type: 'attachment',
+      optional: true,
+      more: true,
+      when: (v) => isMail(v) && !v.tls,
+    },
+    {
+      key: 'format',
+      label: 'Format',
+      optional: true,
+      choices: [
+        ['', 'By the host of the URL'],
+        ['teams', 'Microsoft Teams'],
+        ['slack', 'Slack'],
+        ['discord', 'Discord'],
+        ['json', 'Plain JSON'],
+      ],
+      when: (v) => v.kind === 'webhook',
+    },
     { key: 'secret', label: 'Signing key', type: 'password', optional: true, when: (v) => v.kind === 'webhook' },
   ],
   plan(v) {
@@ -68,7 +117,19 @@ export const newReceiverAction = (): Action => ({
   },
 });
 
-export const receiverActions = (name: string) =>
+function changeAction({ name, kind, to }: Api['ReceiverSummary']): Action {
+  const [{ fields = [], plan }, known] = [newReceiverAction(), { kind, to: kind === 'mail' ? to : '' } as Values];
+  return {
+    label: 'Replace',
+    title: `Replace the settings of ${name}`,
+    role,
+    text: 'The cluster does not give out the present ones, so enter all again.',
+    fields: fields.slice(1).map((field) => ({ ...field, value: known[field.key] })),
+    plan: (v, files) => plan({ ...v, name }, files),
+  };
+}
+
+export const receiverActions = ({ name, ...present }: Api['ReceiverSummary']) =>
   table({
     test: {
       label: 'Send test',
@@ -85,6 +146,7 @@ export const receiverActions = (name: string) =>
         </>
       ),
     },
+    change: changeAction({ name, ...present }),
     remove: {
       label: 'Remove',
       title: `Remove the receiver ${name}`,

@@ -1,11 +1,11 @@
-// What can be done with a VM, or with several.
+// What can be done with a VM.
 
-import { count, figure, parseSize, some, url } from '../format';
-import { volumes } from '../state';
+import { figure, parseSize, some, url } from '../format';
+import { images, volumes } from '../state';
 import type { Api, Vm } from '../types';
-import { type Action, call, type Field, flag, job, type Step, table, type Values } from './action';
-import { backupStep, cloneAction, historyActions, snapshotName, snapshotStep } from './history';
-import { NAME, namesOf, nodeField, repositoryField } from './parts';
+import { type Action, call, flag, job, table } from './action';
+import { cloneAction, historyActions } from './history';
+import { NAME, namesOf, nodeField } from './parts';
 import { limitAction } from './volumes';
 
 /** Bytes of a megabit. */
@@ -96,6 +96,15 @@ export function vmActions(vm: Vm) {
     snapshot,
     backUp,
     clone: cloneAction({ kind: 'vm', name }),
+    rename: {
+      label: 'Rename',
+      title: `Rename ${name}`,
+      role,
+      text: `${isOff ? '' : 'It has to be shut down first. '}It keeps its volumes, addresses and schedules. Earlier backups keep the old name, and count as those of any VM that takes it.`,
+      fields: [{ ...NAME, value: name }],
+      next: (v) => url`#/vms/${v.name}`,
+      plan: (v) => call<'Renaming'>(['vm', 'rename', name, v.name], 'POST', `${path}/rename`, { to: v.name }),
+    },
     limit: { ...limitAction({ kind: 'vm', name }, limited?.limit), applies: vm.volumes.length > 0 },
     cap: {
       label: 'Cap CPU and network',
@@ -139,7 +148,8 @@ export function vmActions(vm: Vm) {
       role,
       confirm: name,
       text: `${isOff ? '' : 'It has to be shut down first. '}This cannot be undone. Its backups stay.`,
-      problem: () => !isOff && 'Shut it down first.',
+      problem: () =>
+        vm.protected ? 'It is protected. Turn that off in its definition first.' : !isOff && 'Shut it down first.',
       next: () => '#/vms',
       fields: [
         {
@@ -147,7 +157,7 @@ export function vmActions(vm: Vm) {
           label: 'Delete its volumes and their snapshots too',
           type: 'check',
           value: 'on',
-          hint: some(vm.volumes, 8),
+          hint: some(namesOf(volumes.value.filter((volume) => volume.vm === name)), 8),
         },
       ],
       plan: (v) =>
@@ -158,26 +168,23 @@ export function vmActions(vm: Vm) {
   });
 }
 
-export function selectionActions(all: Vm[]) {
-  const off = namesOf(all.filter((vm) => vm.state === 'stopped'));
-  const on = namesOf(all.filter((vm) => vm.state !== 'stopped'));
-  const each = (label: string, names: string[], step: (name: string, v: Values) => Step, fields?: Field[]): Action => ({
-    label,
-    title: `${label} ${count(names.length, 'VM')}`,
-    role,
-    applies: names.length > 0,
-    text: `${some(names, 12)}. Keep this page open until all are done.`,
-    fields,
-    background: true,
-    plan: (v) => names.map((name) => step(name, v)),
-  });
-  return table({
-    start: each('Start', off, (name) => start(name)),
-    stop: each('Shut down', on, (name) => power(name, 'stop')),
-    snapshot: each('Snapshot', namesOf(all), (name, v) => snapshotStep({ kind: 'vm', name }, v), [snapshotName()]),
-    backUp: each('Back up', namesOf(all), (name, v) => backupStep({ kind: 'vm', name }, v), [repositoryField()]),
-  });
-}
+export const insertAction = ({ name }: Vm): Action => ({
+  label: 'Insert ISO',
+  title: `Insert an ISO into ${name}`,
+  role,
+  text: 'Any number of VMs can have the same image. To boot it, set “Boots first” in the definition, and restart the VM.',
+  fields: [
+    { key: 'image', label: 'Image', choices: namesOf(images.value), hint: 'Add others under Images.' },
+    { key: 'add', label: 'Use another drive, and eject nothing', type: 'check' },
+  ],
+  plan: (v) =>
+    call<'Insertion'>(
+      ['vm', 'insert', name, v.image || 'IMAGE', !!v.add && '--add'],
+      'POST',
+      url`/v1/vms/${name}/insert`,
+      { image: v.image, add: !!v.add },
+    ),
+});
 
 export const addVolumeAction = ({ name, volumes: present }: Vm): Action => ({
   label: 'Add volume',
@@ -216,7 +223,7 @@ export const removeVolumeAction = ({ name }: Vm, volume: string, isCdrom: boolea
   label: isCdrom ? 'Eject' : 'Remove from VM',
   title: `${isCdrom ? 'Eject' : 'Remove'} ${volume} from ${name}`,
   role,
-  text: 'The volume and its data stay in the cluster.',
+  text: isCdrom ? 'The ISO stays in the cluster.' : 'The volume and its data stay in the cluster.',
   plan: () =>
     call<'VolumeOff'>(['vm', 'remove-volume', name, volume], 'POST', url`/v1/vms/${name}/volumes/remove`, { volume }),
 });

@@ -19,7 +19,7 @@ const cause = computed(() =>
     base.value,
     // The settings have the runs of schedules.
     tasks.value
-      .filter((task) => /backup|standby$/.test(task.kind) && task.kind !== 'scheduled-backup' && task.ended)
+      .filter((task) => /backup|each-vm|standby$/.test(task.kind) && task.kind !== 'scheduled-backup' && task.ended)
       .map((task) => task.number),
   ]),
 );

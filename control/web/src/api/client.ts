@@ -57,6 +57,13 @@ export async function request<T>(method: string, path: string, body?: unknown, o
 
 export const get = <T>(path: string, options?: Options) => request<T>('GET', path, undefined, options);
 
+/** Gets a file of any size, without a time limit. A transfer that breaks is an error. */
+export async function getFile(path: string, signal: AbortSignal) {
+  const answer = await fetch(base.peek() + path, { signal, headers: { authorization: `Bearer ${token.peek()}` } });
+  if (!answer.ok) throw new ApiError((await answer.json()).error, answer.status);
+  return answer.blob();
+}
+
 export function openSocket(path: string) {
   const socket = new WebSocket((base.peek() || location.origin).replace(/^http/, 'ws') + path, [
     'unibody',

@@ -1,7 +1,7 @@
 // Draws the fields of a form.
 
 import { Fragment } from 'preact';
-import { useId, useState } from 'preact/hooks';
+import { useEffect, useId, useState } from 'preact/hooks';
 import { type Field, isShown, pairOf, type Values } from '../actions/action';
 import { examine, type Picked } from '../api/uploads';
 import { bytes, messageOf } from '../format';
@@ -53,7 +53,9 @@ function SizeInput({ field, value, onChange, common }: Props & { common: Common 
 }
 
 function FileInput({ field, onChange, common }: Props & { common: Common }) {
-  const [about, setAbout] = useState('ISO, qcow2, raw, VMDK, VHD, VHDX, VDI or OVA. It may be compressed.');
+  const [about, setAbout] = useState(
+    field.placeholder ?? 'ISO, qcow2, raw, VMDK, VHD, VHDX, VDI or OVA. It may be compressed.',
+  );
   async function pick(input: HTMLInputElement) {
     const file = input.files?.[0];
     onChange(field.key, '');
@@ -77,6 +79,27 @@ function FileInput({ field, onChange, common }: Props & { common: Common }) {
       <small role="status">{about}</small>
     </>
   );
+}
+
+const ATTACHMENT_BYTES_MAX = 64 << 10;
+
+function Attachment({ field, onChange, common }: Props & { common: Common }) {
+  async function read(input: HTMLInputElement) {
+    const file = input.files?.[0] ?? new Blob();
+    const isLarge = file.size > ATTACHMENT_BYTES_MAX;
+    input.setCustomValidity(
+      isLarge ? `The file has more than ${bytes(ATTACHMENT_BYTES_MAX)}.` : 'The file has not been read yet.',
+    );
+    if (isLarge) return;
+    onChange(
+      field.key,
+      btoa(Array.from(new Uint8Array(await file.arrayBuffer()), (byte) => String.fromCharCode(byte)).join('')),
+    );
+    input.setCustomValidity('');
+  }
+  // An input that is shown again is empty, so its value must be too.
+  useEffect(() => () => onChange(field.key, ''), []);
+  return <input {...common} type="file" onChange={(event) => read(event.currentTarget)} />;
 }
 
 function Control(props: Props & { common: Common }) {
@@ -103,6 +126,8 @@ function Control(props: Props & { common: Common }) {
       return <SizeInput {...props} />;
     case 'file':
       return <FileInput {...props} />;
+    case 'attachment':
+      return <Attachment {...props} />;
     case 'lines':
       return <textarea {...text} rows={3} />;
     case 'number':

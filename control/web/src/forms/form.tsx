@@ -58,6 +58,7 @@ function useRun({ action, onClose }: Props) {
         setRun({ busy: true, task }),
       );
       const result = action.result?.(answer as never);
+      if (result) setRun({});
       if (result) return openDialog(action.title, <Outcome>{result}</Outcome>);
       if (!action.background) toast('good', `Done: ${action.title}`);
       leave();
@@ -100,6 +101,7 @@ export function ActionForm(props: Props) {
     // An ISO that is picked for a new VM is an installer.
     setTyped((old) => ({ ...old, [key]: value, ...(picked?.format === 'iso' && { kind: 'iso' }) }));
     setFiles((old) => ({ ...old, [key]: picked }));
+    if (key === 'file' || key === 'from') action.onPick?.(picked);
   }
   return (
     <form
@@ -148,4 +150,4 @@ export function ActionForm(props: Props) {
 }
 
 export const openAction = (action: Action) =>
-  openDialog(action.title, <ActionForm action={action} onClose={closeDialog} />);
+  action.opens ? go(action.opens) : openDialog(action.title, <ActionForm action={action} onClose={closeDialog} />);

@@ -8,6 +8,8 @@ const PATHS = {
   node: 'M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1',
   volume: 'M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0',
   image: `${RING}M10 12a2 2 0 1 0 4 0a2 2 0 1 0-4 0`,
+  file: 'M6 3h8l4 4v14H6zM14 3v4h4',
+  directory: 'M3 5h7l2 3h9v11H3z',
   network: 'M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4',
   backup: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
   snapshot: 'M3 8h4l2-3h6l2 3h4v11H3zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0',

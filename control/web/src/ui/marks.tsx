@@ -1,6 +1,7 @@
 // Small pieces that show a state, a text or an amount. No state is told by colour alone.
 
 import type { ComponentChildren } from 'preact';
+import { inPageWords } from '../advice';
 import { ago, capital, date, url, words } from '../format';
 import { live } from '../state';
 import { Icon } from './icon';
@@ -11,7 +12,7 @@ const STATES: Record<Tone, string> = {
   good: 'running healthy online done holds ready active',
   warn: 'degraded waiting paused maintenance draining unknown older not-judged',
   bad: 'failed fails damaged unavailable missing lost offline unreachable fenced',
-  busy: 'starting stopping healing moving attaching opening leaving uploading working cancelling invited',
+  busy: 'starting stopping healing restoring moving attaching opening leaving uploading working cancelling invited',
   plain: '',
 };
 const TONES = new Map(
@@ -23,10 +24,12 @@ export function Badge({ state, tone }: { state?: string; tone?: Tone }) {
   return <span class={`badge ${tone ?? TONES.get(word) ?? 'plain'}`}>{capital(word.replace('-', ' '))}</span>;
 }
 
-/** A text of the API. What is between backquotes is set as code; nothing else is interpreted. */
+/** A text of the API. What is between backquotes is set as code. Markup stays text. */
 export const Prose = ({ text }: { text: string }) => (
   <span class="prose">
-    {text.split('`').map((part, index) => (index % 2 ? <code key={index}>{part}</code> : part))}
+    {inPageWords(text)
+      .split('`')
+      .map((part, index) => (index % 2 ? <code key={index}>{part}</code> : part))}
   </span>
 );
 
@@ -76,9 +79,9 @@ export const LinkTo = ({ list, name }: { list: string; name?: string | null }) =
     <Dash />
   );
 
-/** Saves a text as a file. Its type keeps the browser from showing it in the page's origin. */
-export function download(name: string, text: string) {
-  const href = URL.createObjectURL(new Blob([text], { type: 'application/octet-stream' }));
+/** Saves a file. Its type keeps the browser from showing it in the page's origin. */
+export function download(name: string, content: BlobPart) {
+  const href = URL.createObjectURL(new Blob([content], { type: 'application/octet-stream' }));
   Object.assign(document.createElement('a'), { href, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }

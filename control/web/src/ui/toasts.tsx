@@ -1,4 +1,4 @@
-// Short messages in a corner. Errors stay until they are dismissed.
+// Short messages in a corner. Errors and warnings stay until they are dismissed.
 
 import { signal } from '@preact/signals';
 import { messageOf, randomId } from '../format';
@@ -6,6 +6,7 @@ import { Icon } from './icon';
 import { Notice, type Tone } from './marks';
 
 const toasts = signal<{ id: string; tone: Tone; text: string }[]>([]);
+const stays = (tone: Tone) => tone === 'bad' || tone === 'warn';
 
 function dismiss(id: string) {
   toasts.value = toasts.value.filter((one) => one.id !== id);
@@ -13,8 +14,8 @@ function dismiss(id: string) {
 
 export function toast(tone: Tone, text: string) {
   const id = randomId();
-  toasts.value = [...toasts.value.filter((one) => one.tone === 'bad').slice(-2), { id, tone, text }];
-  if (tone !== 'bad') setTimeout(() => dismiss(id), 5000);
+  toasts.value = [...toasts.value.filter((one) => stays(one.tone)).slice(-2), { id, tone, text }];
+  if (!stays(tone)) setTimeout(() => dismiss(id), 5000);
 }
 
 export const complain = (error: unknown) => toast('bad', messageOf(error));

@@ -133,7 +133,7 @@ export function BackupList() {
             .map((one) => one.text),
         ].join('\n')}
       />
-      <OpenTasks where={(task) => /backup|restore|standby/.test(task.kind)} />
+      <OpenTasks where={(task) => /backup|restore|standby/.test(task.kind) || task.title.startsWith('Back up')} />
       {standbys.value.length > 0 && <Standbys />}
       <Card flush>
         {backups?.length ? (

@@ -67,6 +67,7 @@ function search(query: string) {
     may('operator')
       ? [
           link('Create a new VM', 'Action', '#/new-vm'),
+          link('Import a VM', 'Action', '#/import-vm'),
           ...someVms.flatMap(({ name }) =>
             ['screen', 'console'].map((tab) => link(`${capital(tab)} of ${name}`, 'View', url`#/vms/${name}/${tab}`)),
           ),

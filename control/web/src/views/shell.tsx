@@ -15,6 +15,7 @@ import { Toasts } from '../ui/toasts';
 import { Activity } from './activity';
 import { BackupList } from './backups';
 import { Drills } from './drills';
+import { GuestFiles } from './files';
 import { NetworkList } from './networks';
 import { AllNodes, NodePage } from './nodes/page';
 import { ReplaceDisk } from './nodes/replace';
@@ -22,6 +23,7 @@ import { Overview } from './overview/page';
 import { openPalette } from './palette';
 import { PLACES } from './places';
 import { Settings } from './settings/page';
+import { ImportVm } from './vms/import';
 import { VmList } from './vms/list';
 import { NewVm } from './vms/new';
 import { VmPage } from './vms/page';
@@ -39,6 +41,10 @@ function View() {
       return name ? <VmPage name={name} tab={tab} /> : <VmList />;
     case 'new-vm':
       return <NewVm />;
+    case 'import-vm':
+      return <ImportVm />;
+    case 'files':
+      return <GuestFiles key={`${tab}/${part}`} kind={name} name={tab} at={part} />;
     case 'window':
       return (
         <Page title={name}>
@@ -98,7 +104,7 @@ function Connection() {
 
 function Navigation() {
   const [isUnfolded, setUnfolded] = useState(false);
-  const place = (route.value[0] ?? '').replace('new-vm', 'vms');
+  const place = (route.value[0] ?? '').replace(/.*-vm/, 'vms');
 
   const counts: Record<string, number> = { '': problems.value.length, activity: openTasks.value.length };
   return (

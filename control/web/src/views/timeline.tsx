@@ -28,6 +28,8 @@ interface Moment {
 
 const keptText = (keep: Api['Keep']) =>
   keep === 'forever' ? 'Until deleted' : 'until' in keep ? `Until ${shortDate(keep.until)}` : 'By schedule';
+/** A backup keeps its snapshot, so that the next one reads only what has changed. */
+const isBase = (name: string) => /^backup-[0-9a-f]{8}-/.test(name);
 const amount = (value?: number | null) => typeof value === 'number' && bytes(value);
 
 const COLUMNS: Column<Moment>[] = [
@@ -107,8 +109,11 @@ export function Timeline({ of }: { of: Subject }) {
         ...one,
         id: one.name,
         kind: 'snapshot',
-        name: one.name + (one.mixed ? ' (not crash-consistent)' : '') + (one.doubtful ? ' (doubtful)' : ''),
-        kept: keptText(one.keep),
+        name:
+          (isBase(one.name) ? 'Base of the next backup' : one.name) +
+          (one.mixed ? ' (not crash-consistent)' : '') +
+          (one.doubtful ? ' (doubtful)' : ''),
+        kept: isBase(one.name) ? 'Until the next backup' : keptText(one.keep),
         actions: () => snapshotActions(of, one.name),
       }),
     ),

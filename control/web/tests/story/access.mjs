@@ -42,7 +42,12 @@ export async function roles({ admin, browser }) {
   await otto.act('Take snapshot', { Name: 'by-otto' });
   await otto.go('backups');
   await otto.press('Actions for the backup of copy');
-  assert.deepEqual(await otto.page.getByRole('menuitem').allInnerTexts(), ['Restore', 'Verify']);
+  assert.deepEqual(await otto.page.getByRole('menuitem').allInnerTexts(), [
+    'Restore',
+    'Restore over the VM',
+    'Browse files',
+    'Verify',
+  ]);
   await otto.go('nodes');
   assert.equal(await otto.main.getByRole('button').count(), 0);
 

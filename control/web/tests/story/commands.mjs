@@ -1,14 +1,14 @@
 // Makes every action with each choice of each field, and gives its command to a shell and the program's parser.
 
 import assert from 'node:assert/strict';
-import { readdirSync } from 'node:fs';
+import { readdirSync, readFileSync } from 'node:fs';
 import { build } from 'esbuild';
 import { PROGRAM, run } from '../support/cluster.mjs';
 
 const SECRET = 'hush-hush';
 
 async function loadActions(dir) {
-  const files = ['state.ts', ...readdirSync('src/actions').map((file) => `actions/${file}`)];
+  const files = ['state.ts', 'advice.ts', ...readdirSync('src/actions').map((file) => `actions/${file}`)];
   const outfile = `${dir}/actions.mjs`;
   await build({
     stdin: { contents: files.map((file) => `export * from './${file}';`).join(''), resolveDir: 'src' },
@@ -58,7 +58,9 @@ function subjects({ vms, volumes, tasks, status }, repository) {
     userActions: user,
     revokeAction: each('a'),
     rightsAction: each({ import_hosts: [], networks: [] }),
-    receiverActions: each('a'),
+    receiverActions: each({ name: 'a', kind: 'mail', to: 'a@b' }),
+    insertAction: each(vms[0]),
+    importAction: each(undefined, { vm: 'a', networks: ["it's a=b"] }),
     acknowledgeAction: each({ key: 'a/b', acknowledged: true }),
     settingActions: each({}),
   };
@@ -69,6 +71,7 @@ function variants(fields, { dir, origin }) {
   const byType = {
     password: SECRET,
     lines: SECRET,
+    attachment: SECRET,
     number: '7',
     size: '1G',
     check: 'on',
@@ -90,6 +93,28 @@ function variants(fields, { dir, origin }) {
   ];
 }
 
+/** Where the nodes advise a command that the page has too, the page names a control or a view that exists. */
+function checkAdvice(inPageWords, lines, labels) {
+  const sources = (dir) =>
+    readdirSync(dir, { recursive: true })
+      .filter((file) => /\.(rs|tsx?)$/.test(file) && !file.includes('tests'))
+      .map((file) => readFileSync(`${dir}/${file}`, 'utf8').replace(/^ *\/\/.*/gm, ''))
+      .join('');
+  const verb = (line) => line.replaceAll('`', '').split(' ', 3).join(' ');
+  const [verbs, views] = [new Set([...lines].map(verb)), sources('src/views')];
+  const advised = ['../src', '../state/src', '../jobs/src'].flatMap((dir) => sources(dir).match(/`unibody [^`]+`/g));
+  assert.ok(advised.length > 100);
+  const isWrong = (text) => {
+    const place = inPageWords(text);
+    if (place === text) return verbs.has(verb(text)) && !/--(older|from`|acknowledge|salvage)/.test(text);
+    return place
+      .slice(1, place.indexOf('”'))
+      .split(' › ')
+      .some((part) => /^[A-Z]/.test(part) && !labels.has(part) && !views.includes(part));
+  };
+  assert.deepEqual(advised.filter(isWrong), []);
+}
+
 export async function commands({ cluster }) {
   const page = await loadActions(cluster.dir);
   const live = await cluster.api('GET', '/v1/live');
@@ -99,11 +124,13 @@ export async function commands({ cluster }) {
   page.backupSettings.value = { repositories: [repository] };
   const known = subjects(live, repository);
   const lines = new Set();
+  const labels = new Set();
   for (const [name, make] of Object.entries(page).filter(([name]) => /Actions?$/.test(name))) {
     assert.ok(known[name] || !make.length, `${name} needs subjects in this test`);
     for (const action of (known[name] ?? [[]])
       .map((all) => make(...all))
       .flatMap((made) => (made.plan ? made : Object.values(made)))) {
+      labels.add(action.label);
       for (const typed of variants(action.fields ?? [], cluster)) {
         const values = page.valuesOf(action.fields ?? [], typed);
         if (!action.problem?.(values))
@@ -112,6 +139,7 @@ export async function commands({ cluster }) {
     }
   }
   assert.ok(lines.size > 100);
+  checkAdvice(page.inPageWords, lines, labels);
   // There is no node in that directory, so a command that is parsed ends with the program's own error.
   const options = { cwd: cluster.dir, env: { PROGRAM, UNIBODY_NODE: `${cluster.dir}/none` } };
   const parses = async (line) =>

@@ -17,8 +17,7 @@ export async function standby({ admin, cluster }) {
 
 export async function shutdown({ admin, cluster }) {
   await admin.go('settings/cluster');
-  await admin.press('Export key');
-  await admin.press('Export key', admin.dialog);
+  await admin.act('Export key');
   await admin.sees('unibody-recovery-', admin.dialog);
   await admin.page.keyboard.press('Escape');
   const running = async () =>

@@ -48,6 +48,14 @@ export async function disk({ admin, cluster }) {
     disks.some((one) => one.state === 'failed' && !one.capacity && !one.replicas),
   );
   await admin.submit();
+  // Another tab knows the disk from the events.
+  await cluster.reports('the old disk is gone', ({ disks }) => disks.length === 3);
+  await admin.page.locator('.narrow').getByRole('button', { name: 'Forget disk' }).waitFor({ state: 'detached' });
+  await admin.page.evaluate(() => {
+    for (const key of Object.keys(sessionStorage)) if (key.startsWith('unibody.disk.')) sessionStorage.removeItem(key);
+  });
+  await admin.page.reload();
+  await admin.sees(/It is .*-disk-a in n\d/);
   await admin.go('');
   await admin.sees('All data has two copies');
   await admin.sees('3 of 3 disks');

@@ -6,7 +6,20 @@ import { IS_FULL } from '../support/cluster.mjs';
 import { echoes } from './vms.mjs';
 
 export const SCREENS = [
-  ['', 'vms', 'new-vm', 'nodes', 'nodes/n2', 'volumes', 'volumes/echo', 'images', 'networks', 'backups', 'drills'],
+  [
+    '',
+    'vms',
+    'new-vm',
+    'import-vm',
+    'nodes',
+    'nodes/n2',
+    'volumes',
+    'volumes/echo',
+    'images',
+    'networks',
+    'backups',
+    'drills',
+  ],
   ['', '/screen', '/console', '/history', '/definition', '/events'].map((tab) => `vms/echo${tab}`),
   ['activity', 'activity/events'],
   ['', '/users', '/tokens', '/repositories', '/alerts', '/certificate', '/cluster'].map((tab) => `settings${tab}`),
@@ -21,7 +34,7 @@ export async function markup({ admin, cluster }) {
   await admin.press('Add disk');
   await assert.rejects(admin.submit({ 'Blank device': '', Path: `${cluster.dir}/${text}` }), new RegExp(text));
   await admin.press('Cancel');
-  await admin.go('activity?q=failed');
+  await admin.go('activity?q=failed+disk');
   await admin.main.locator('td button').first().click();
   await admin.sees(text, admin.dialog.getByRole('alert'));
   assert.equal(await admin.page.locator('#x').count(), 0);

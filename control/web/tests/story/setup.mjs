@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { X509Certificate } from 'node:crypto';
 import { once } from 'node:events';
-import { readFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { createInterface } from 'node:readline';
 import { run } from '../support/cluster.mjs';
@@ -66,7 +66,31 @@ export async function certificates({ admin, cluster }) {
     '-x509 -nodes -days 90 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=own -addext subjectAltName=DNS:own.example';
   const { stdout: chain } = await run('openssl', ['req', ...flags.split(' '), '-keyout', key]);
   await admin.go('settings/certificate');
-  await admin.act('Install certificate', { 'Certificate chain': chain, 'Private key': readFileSync(key, 'utf8') });
+  await admin.act('Install certificate', {
+    Paste: true,
+    'Certificate chain': chain,
+    'Private key': readFileSync(key, 'utf8'),
+  });
+  await admin.sees(new X509Certificate(chain).fingerprint256);
+  await admin.act('Remove');
+  await admin.sees('None is installed');
+  writeFileSync(`${key}.crt`, chain);
+  await run('openssl', [
+    'pkcs12',
+    '-export',
+    '-in',
+    `${key}.crt`,
+    '-inkey',
+    key,
+    '-out',
+    `${key}.pfx`,
+    '-passout',
+    'pass:grüß dich',
+  ]);
+  await admin.press('Install certificate');
+  await admin.page.getByLabel('Certificate file').setInputFiles(`${key}.pfx`);
+  await admin.dialog.locator('form:valid').waitFor();
+  await admin.submit({ Passphrase: 'grüß dich' });
   await admin.sees(new X509Certificate(chain).fingerprint256);
   await admin.act('Remove');
   await admin.sees('None is installed');

@@ -46,6 +46,7 @@ export const echoes = ({ page }, text) =>
 
 export async function create({ admin }) {
   await admin.main.getByRole('link', { name: 'New VM' }).click();
+  assert.equal(await admin.page.getByLabel('Disk', { exact: true }).inputValue(), '', 'an image keeps its size');
   await admin.fill({
     Name: 'echo',
     CPUs: '1',
@@ -133,6 +134,11 @@ export async function define({ admin, cluster }) {
   await admin.audit();
   await admin.submit();
   assert.deepEqual((await cluster.vm('echo')).definition, { ...before, spec: { ...before.spec, memory: '96M' } });
+  await admin.sees('These changes wait for a restart: memory.');
+  await admin.go('vms/echo');
+  await admin.sees('96 MiB (after a restart)');
+  await admin.go('vms');
+  await admin.sees('Needs restart');
 }
 
 export async function snapshot({ admin, cluster }) {
@@ -154,7 +160,14 @@ export async function snapshot({ admin, cluster }) {
 
 export async function backup({ admin, cluster }) {
   await admin.go('backups');
-  await admin.act('Connect repository', { Location: `${cluster.dir}/backups`, Password: PASSWORD });
+  await assert.rejects(
+    admin.act('Connect repository', { Location: `${cluster.dir}/backups`, Password: 'x', 'Password again': 'y' }),
+    /differ/,
+  );
+  await admin.fill({ 'Password again': 'x' });
+  await admin.press('Connect repository', admin.dialog);
+  await admin.sees('at least 12 characters', admin.dialog);
+  await admin.submit({ Password: PASSWORD, 'Password again': PASSWORD });
   await admin.sees('No backups yet');
   await admin.go('vms');
   await admin.fill({ 'Select copy': true });

@@ -1,6 +1,7 @@
 // Replaces a disk, step by step. The steps follow the cluster's state, so the view can be left and opened again.
 
 import { addDiskAction, diskActions } from '../../actions/hardware';
+import { useGet } from '../../api/client';
 import { count, url } from '../../format';
 import { ActionButton } from '../../forms/menu';
 import { diskName, disks, isLeftOver, nodes } from '../../state';
@@ -18,7 +19,7 @@ interface Noted {
   others: string[];
 }
 
-/** The cluster forgets a removed disk just when somebody has to find it in the machine, so the browser notes it. */
+/** The cluster forgets a removed disk just when somebody has to find it in the machine, so the browser notes it. Other tabs use the events. */
 function note(uuid: string, disk?: Disk, device?: Api['Device']): Noted | undefined {
   const key = `unibody.disk.${uuid}`;
   const old: Noted | undefined = JSON.parse(sessionStorage.getItem(key) ?? 'null') ?? undefined;
@@ -41,9 +42,12 @@ export function ReplaceDisk({ name, uuid }: { name: string; uuid: string }) {
   const device = devices?.find((one) => one.disk === uuid);
   const noted = note(uuid, listed, device);
   const up: [string, string] = [url`#/nodes/${name}`, name];
-  if (!node || !noted) return <Missing name="Replace a disk" up={up} />;
-  const hasNew = disksOf(node).some((one) => !noted.others.includes(one.uuid));
-  const which = `It is ${noted.label} in ${name}${noted.serial ? `, with the serial number ${noted.serial}` : ''}.`;
+  const removal = useGet<Api['EventRecord'][]>(noted ? undefined : '/v1/events')
+    .data?.map(({ text }) => text.split(`remove disk ${uuid}: `)[1]?.split(', asked from')[0])
+    .findLast(Boolean);
+  if (!node || !(noted || removal)) return <Missing name="Replace a disk" up={up} />;
+  const hasNew = !!noted && disksOf(node).some((one) => !noted.others.includes(one.uuid));
+  const which = `It is ${noted ? `${noted.label} in ${name}${noted.serial ? `, with the serial number ${noted.serial}` : ''}` : removal}.`;
   return (
     <Page title="Replace a disk" up={up} about="VMs keep running throughout.">
       <div class="narrow stack">
@@ -84,7 +88,7 @@ export function ReplaceDisk({ name, uuid }: { name: string; uuid: string }) {
               title="Wait for its data to be copied"
               text="You can leave this page meanwhile."
             >
-              {disk?.leaving && (
+              {disk?.leaving && noted && (
                 <ProgressBar
                   label={`${count(disk.replicas, 'replica')} left`}
                   done={noted.replicas - disk.replicas}

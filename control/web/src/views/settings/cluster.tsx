@@ -25,7 +25,7 @@ export function Alerts() {
             title={name}
             text={`${capital(kind)} to ${to}${last ? ` · last message ${ago(last)}` : ''}${failure ? `\nThe last delivery has failed: ${failure}` : ''}`}
           >
-            {Object.values(receiverActions(name)).map((action) => (
+            {Object.values(receiverActions({ name, kind, to })).map((action) => (
               <ActionButton key={action.label} action={action} />
             ))}
           </Item>

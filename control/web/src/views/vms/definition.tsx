@@ -10,13 +10,33 @@ import { Fields } from '../../forms/fields';
 import { openAction } from '../../forms/form';
 import { parameter } from '../../router';
 import { may, networks } from '../../state';
-import type { Spec, Vm, VmDetail } from '../../types';
+import type { Api, Spec, Vm, VmDetail } from '../../types';
 import { Copyable } from '../../ui/copyable';
 import { Card, UrlSwitch } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
 import { Diff } from './diff';
 
 export const VMMS: Record<string, string> = { qemu: 'QEMU', 'cloud-hypervisor': 'Cloud Hypervisor' };
+
+export const firmwareOf = ({ boot }: Spec) =>
+  [boot?.kernel ? 'A kernel' : boot?.uefi ? 'UEFI' : 'BIOS', boot?.secure && 'Secure Boot', boot?.tpm && 'TPM 2.0']
+    .filter(Boolean)
+    .join(', ');
+
+const WHEN = 'Changes of the hardware apply at the next start.';
+
+/** A choice that also offers what the definition has, such as different buses for its disks. */
+function choice(key: string, label: string, present: string[], known: Record<string, string>): Field {
+  const value = [...new Set(present)].join(', ');
+  return {
+    key,
+    label,
+    value,
+    half: true,
+    choices: Object.entries({ ...known, [value]: known[value] ?? value }),
+    when: () => value,
+  };
+}
 
 type Stored = VmDetail['definition'];
 /** The form's values lie over the text. */
@@ -27,10 +47,27 @@ interface Draft {
 }
 
 const textOf = ({ spec, vmm }: Stored) =>
-  stringify({ ...spec, vmm: vmm ?? spec.vmm, volumes: spec.volumes?.map(({ socket: _, ...volume }) => volume) });
+  stringify({ ...spec, vmm: vmm ?? spec.vmm, volumes: spec.volumes?.map((one) => ({ ...one, socket: undefined })) });
 
 const fieldsOf = (spec: Spec): Field[] => [
-  { key: 'vcpus', label: 'CPUs', type: 'number', min: 1, max: 254, half: true, value: String(spec.vcpus ?? 1) },
+  { key: 'notes', label: 'Notes', type: 'lines', optional: true, value: spec.notes },
+  { key: 'tags', label: 'Tags', optional: true, value: spec.tags?.join(', ') },
+  {
+    key: 'protected',
+    label: 'Protect it from deletion, and from being overwritten by a backup',
+    type: 'check',
+    value: spec.protected ? 'on' : '',
+  },
+  {
+    key: 'vcpus',
+    section: 'Hardware',
+    label: 'CPUs',
+    type: 'number',
+    min: 1,
+    max: 254,
+    half: true,
+    value: String(spec.vcpus ?? 1),
+  },
   { key: 'memory', label: 'Memory', type: 'size', half: true, value: sizeText(parseSize(spec.memory)) },
   {
     key: 'networks',
@@ -45,7 +82,7 @@ const fieldsOf = (spec: Spec): Field[] => [
     label: 'VMM',
     optional: true,
     half: true,
-    value: spec.vmm,
+    value: spec.vmm ?? '',
     choices: [['', 'Let the node choose'], ...Object.entries(VMMS)],
   },
   {
@@ -56,12 +93,30 @@ const fieldsOf = (spec: Spec): Field[] => [
     hint: 'With `2222:22`, port 2222 of every node is forwarded to port 22 of the guest.',
     when: () => may('admin'),
   },
+  choice('boot', 'Boots first', [spec.boot?.order?.[0]?.split(':')[0] ?? 'disk'], {
+    disk: 'Disk',
+    cdrom: 'CD-ROM',
+    network: 'Network',
+  }),
+  choice(
+    'bus',
+    'Disk bus',
+    (spec.volumes ?? []).map((one) => one.bus ?? 'virtio'),
+    { virtio: 'virtio (needs a driver)', sata: 'SATA (slower)' },
+  ),
+  choice(
+    'model',
+    'Network card',
+    (spec.networks ?? []).map((one) => one.model ?? 'virtio'),
+    { virtio: 'virtio (needs a driver)', e1000e: 'e1000e', vmxnet3: 'vmxnet3' },
+  ),
+  { key: 'agent', label: 'It has a port for the QEMU guest agent', type: 'check', value: spec.agent ? 'on' : '' },
   {
-    key: 'cdroms',
-    label: 'CD-ROMs',
-    optional: true,
-    value: spec.cdroms?.join(', '),
-    hint: 'The names of volumes that hold an ISO.',
+    key: 'freeze',
+    label: 'Freeze its file systems for snapshots and backups',
+    type: 'check',
+    value: spec.freeze === false ? '' : 'on',
+    when: (v) => v.agent,
   },
   { key: 'display', label: 'It has a screen', type: 'check', value: spec.display ? 'on' : '' },
   { key: 'nodes', section: 'Placement', label: 'Only on these nodes', optional: true, value: spec.nodes?.join(', ') },
@@ -71,7 +126,7 @@ const fieldsOf = (spec: Spec): Field[] => [
     type: 'name',
     optional: true,
     half: true,
-    value: spec.apart,
+    value: spec.apart ?? '',
     hint: 'Anti-affinity: VMs with the same value run in different failure domains.',
   },
   {
@@ -101,22 +156,55 @@ function changeOf(spec: Spec, key: string, value: string): Partial<Spec> {
         volumes: spec.volumes?.map((one) => ({ ...one, queues: Math.min(one.queues ?? 1, Number(value)) })),
       };
     case 'networks': {
-      // An interface that stays keeps its place and its settings.
-      const wanted = words(value);
-      const kept = (spec.networks ?? []).filter(
+      // An interface that stays keeps its place and its settings. One that moves to another network keeps its card.
+      const [wanted, present] = [words(value), spec.networks ?? []];
+      const stays = present.map(
         ({ network }) => !network || (wanted.includes(network) && wanted.splice(wanted.indexOf(network), 1)),
       );
-      return { networks: [...kept, ...wanted.map((network) => ({ network }))] };
+      const kept = present.flatMap((nic, at) =>
+        stays[at]
+          ? [nic]
+          : wanted.splice(0, 1).map((network) => ({
+              network,
+              model: nic.model,
+              mac: may('admin') ? nic.mac : undefined,
+              allow: nic.allow,
+            })),
+      );
+      return { networks: [...kept, ...wanted.map((network) => ({ network, model: present[0]?.model }))] };
     }
-    case 'cdroms':
+    case 'boot': {
+      const order = [
+        ...(value === 'disk' ? [] : [value]),
+        ...(spec.boot?.order ?? []).filter((one) => one.startsWith('disk:')),
+      ];
+      return { boot: { ...spec.boot, order: order.length ? order : undefined } };
+    }
+    case 'bus':
+      return value.includes(',')
+        ? {}
+        : { volumes: spec.volumes?.map((one) => ({ ...one, bus: value === 'sata' ? value : undefined })) };
+    case 'model':
+      return value.includes(',')
+        ? {}
+        : {
+            networks: spec.networks?.map((one) => ({
+              ...one,
+              model: value === 'virtio' ? undefined : (value as Api['NicModel']),
+            })),
+          };
+    case 'tags':
     case 'publish':
     case 'nodes':
       return { [key]: value ? words(value) : undefined };
     case 'ha':
+    case 'freeze':
     case 'balance':
       return { [key]: value ? undefined : false };
+    case 'agent':
+    case 'protected':
     case 'display':
-      return { display: !!value || undefined };
+      return { [key]: !!value || undefined };
     case 'order':
       return { order: numberOf(value) };
     default:
@@ -127,8 +215,9 @@ function changeOf(spec: Spec, key: string, value: string): Partial<Spec> {
 function read({ text, typed }: Draft) {
   try {
     const spec = parse(text) as unknown as Spec;
-    const changes = Object.entries(typed).map(([key, value]) => changeOf(spec, key, value));
-    return { fields: fieldsOf(spec), text: changes.length ? stringify(Object.assign({}, spec, ...changes)) : text };
+    const changed = { ...spec };
+    for (const [key, value] of Object.entries(typed)) Object.assign(changed, changeOf(changed, key, value));
+    return { fields: fieldsOf(spec), text: Object.keys(typed).length ? stringify(changed) : text };
   } catch (error) {
     return { fields: [], text, error: messageOf(error) };
   }
@@ -149,7 +238,7 @@ export function Definition({ vm, stored }: { vm: Vm; stored: Stored }) {
     event.preventDefault();
     openAction({
       ...defineAction(vm, text, draft.from),
-      text: 'It applies at the next start.',
+      text: WHEN,
       note: () => <Diff old={old} next={text} />,
       result: () => void setDraft(undefined),
     });
@@ -192,7 +281,7 @@ export function Definition({ vm, stored }: { vm: Vm; stored: Stored }) {
           }
         />
         <footer>
-          <small class="grow">Changes apply at the next start.</small>
+          <small class="grow">{WHEN}</small>
           <button type="button" disabled={!edited} onClick={() => setDraft(undefined)}>
             Discard
           </button>

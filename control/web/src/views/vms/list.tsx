@@ -1,10 +1,11 @@
 // All VMs, with actions for a selection.
 
 import { useMemo, useState } from 'preact/hooks';
-import { selectionActions, vmActions } from '../../actions/vms';
+import { selectionActions } from '../../actions/selection';
+import { vmActions } from '../../actions/vms';
 import { useBackups } from '../../api/backups';
 import { bytes, cores, count, figure, matcher } from '../../format';
-import { ActionButton, menuColumn } from '../../forms/menu';
+import { ActionButton, Menu, menuColumn } from '../../forms/menu';
 import { OpenTasks } from '../../forms/open-tasks';
 import { parameter } from '../../router';
 import { loadOf, may, vms } from '../../state';
@@ -15,13 +16,22 @@ import { type Column, Table } from '../../ui/table';
 
 export const NewVmLink = () =>
   may('operator') ? (
-    <a class="button primary" href="#/new-vm">
-      New VM
-    </a>
+    <div class="row">
+      <a class="button" href="#/import-vm">
+        Import VM
+      </a>
+      <a class="button primary" href="#/new-vm">
+        New VM
+      </a>
+    </div>
   ) : null;
 export const VmBadge = ({ vm }: { vm: Vm }) =>
-  vm.cut_off ? <Badge tone="bad" state="cut off" /> : <Badge state={vm.moving ? 'moving' : vm.state} />;
-const addressesOf = (vm: Vm) => (vm.nics ?? []).flatMap((nic) => nic.address ?? []).join(', ');
+  vm.cut_off ? (
+    <Badge tone="bad" state="cut off" />
+  ) : (
+    <Badge state={vm.moving ? 'moving' : vm.restoring ? 'restoring' : vm.state} />
+  );
+const addressesOf = (vm: Vm) => (vm.nics ?? []).flatMap((nic) => nic.address ?? nic.reported ?? []).join(', ');
 export const iopsOf = (load?: Api['Load']) => (load ? load.reads + load.writes : 0);
 const STATES = [
   ['', 'All'],
@@ -47,7 +57,19 @@ function useColumns(): Column<Vm>[] {
   const held = (vm: Vm) => (vm.state !== 'stopped' && load(vm)?.memory) || 0;
   const backedUp = (vm: Vm) => last.get(vm.name) ?? 0;
   return [
-    { title: 'Name', cell: (vm) => <LinkTo list="vms" name={vm.name} />, sort: (vm) => vm.name },
+    {
+      title: 'Name',
+      cell: (vm) => (
+        <>
+          <LinkTo list="vms" name={vm.name} />
+          <small title={vm.tags?.join(', ')}>
+            {!!vm.pending?.length && <strong>Needs restart. </strong>}
+            {vm.tags?.join(', ')}
+          </small>
+        </>
+      ),
+      sort: (vm) => vm.name,
+    },
     { title: 'State', width: 112, cell: (vm) => <VmBadge vm={vm} />, sort: (vm) => vm.state },
     {
       title: 'Node',
@@ -58,7 +80,7 @@ function useColumns(): Column<Vm>[] {
     },
     { title: 'Addresses', width: 140, from: 950, cell: addressesOf },
     {
-      title: 'CPU',
+      title: 'CPU load',
       width: 110,
       from: 820,
       kind: 'number',
@@ -105,7 +127,7 @@ export function VmList() {
   const rows = vms.value.filter(
     (vm) =>
       (!state || state === (['running', 'stopped'].includes(vm.state) ? vm.state : 'other')) &&
-      matches(`${vm.name} ${vm.node ?? ''} ${addressesOf(vm)}`),
+      matches(`${vm.name} ${vm.node ?? ''} ${addressesOf(vm)} ${vm.tags ?? ''}`),
   );
   // What a filter hides is not acted on.
   const selection = rows.filter((vm) => picked.has(vm.name));
@@ -121,6 +143,7 @@ export function VmList() {
       }}
     />
   );
+  const { start, stop, snapshot, backUp, ...rarer } = selectionActions(selection);
   const columns = useColumns();
   if (may('operator'))
     columns.unshift({
@@ -137,14 +160,15 @@ export function VmList() {
         {vms.value.length ? (
           <>
             <div class="toolbar">
-              <Filter label="Filter by name, node or address" />
+              <Filter label="Filter by name, tag, node or address" />
               <UrlSwitch name="state" choices={STATES} />
               <small class="end" role="status">
                 {selection.length ? `${figure(selection.length)} selected` : count(rows.length, 'VM')}
               </small>
-              {Object.values(selectionActions(selection)).map((action) => (
+              {[start, stop, snapshot, backUp].map((action) => (
                 <ActionButton key={action.label} action={action} />
               ))}
+              {selection.length > 0 && <Menu of="the selection" actions={() => rarer} />}
             </div>
             <Table label="VMs" rows={rows} columns={columns} id={(vm) => vm.name} />
           </>

@@ -2,7 +2,7 @@
 
 import { useMemo, useRef } from 'preact/hooks';
 import { handOverAction } from '../../actions/standbys';
-import { addVolumeAction, capOf, removeVolumeAction, vmActions } from '../../actions/vms';
+import { addVolumeAction, capOf, insertAction, removeVolumeAction, vmActions } from '../../actions/vms';
 import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
 import { bytes, figure, url } from '../../format';
@@ -16,11 +16,12 @@ import { ProgressBar } from '../../ui/progress';
 import { Events } from '../activity';
 import { LoadCard } from '../load';
 import { Timeline } from '../timeline';
-import { Definition, VMMS } from './definition';
+import { Definition, firmwareOf, VMMS } from './definition';
 import { VmBadge } from './list';
 import { Remote } from './remote';
 
 const UP: [string, string] = ['#/vms', 'VMs'];
+const KEYS: Record<string, string> = { vcpus: 'CPUs', cdroms: 'CD-ROMs', vmm: 'VMM', boot: 'boot settings' };
 
 /** A move can end between two updates, so the last one is asked for. Its outcome is shown if it is new. */
 function Move({ vm }: { vm: Vm }) {
@@ -54,13 +55,28 @@ function Move({ vm }: { vm: Vm }) {
   );
 }
 
+function purposeOf(name: string, spec?: Spec) {
+  if (name === spec?.boot?.tpm) return 'TPM · ';
+  if (name === spec?.boot?.variables) return 'UEFI variables · ';
+  return spec?.volumes?.some((one) => one.name === name && one.bus === 'sata') ? 'SATA · ' : '';
+}
+
 function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
   const mine = useMemo(
     () => allVolumes.value.filter((volume) => vm.volumes.includes(volume.name)),
     [vm, allVolumes.value],
   );
   return (
-    <Card flush title="Volumes" tools={<ActionButton action={addVolumeAction(vm)} />}>
+    <Card
+      flush
+      title="Volumes"
+      tools={
+        <>
+          <ActionButton action={insertAction(vm)} />
+          <ActionButton action={addVolumeAction(vm)} />
+        </>
+      }
+    >
       {mine.map((volume) => {
         const isCdrom = !!spec?.cdroms?.includes(volume.name);
         const remove = removeVolumeAction(vm, volume.name, isCdrom);
@@ -68,8 +84,14 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
           <Item
             key={volume.name}
             icon={isCdrom ? 'image' : 'volume'}
-            title={<LinkTo list="volumes" name={volume.name} />}
-            text={`${isCdrom ? 'CD-ROM · ' : ''}${bytes(volume.size)} · ${protectionOf(volume)}${volume.limit ? ` · at most ${limitOf(volume)}` : ''}`}
+            title={
+              volume.past?.temporary ? (
+                volume.name.replace(/\.cd-\w+$/, '')
+              ) : (
+                <LinkTo list="volumes" name={volume.name} />
+              )
+            }
+            text={`${isCdrom ? 'CD-ROM · ' : purposeOf(volume.name, spec)}${bytes(volume.size)} · ${protectionOf(volume)}${volume.limit ? ` · at most ${limitOf(volume)}` : ''}`}
           >
             <Badge state={stateOf(volume)} />
             {isCdrom ? (
@@ -90,6 +112,7 @@ function Drives({ vm, spec }: { vm: Vm; spec?: Spec }) {
 function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
   const spec = detail?.definition.spec;
   const held = vm.state !== 'stopped' && loadOf(`vm/${vm.name}`)?.memory;
+  const mark = (key: string) => (vm.pending?.includes(key) ? ' (after a restart)' : '');
   const gaps = detail?.process?.status?.confinement?.gaps ?? [];
   return (
     <>
@@ -98,18 +121,27 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
           <Facts
             of={{
               Node: vm.node && vm.state !== 'stopped' && <LinkTo list="nodes" name={vm.node} />,
-              CPUs: spec?.vcpus,
-              Memory: bytes(vm.memory) + (held ? `; it holds ${bytes(held)} on its node` : ''),
+              CPUs: spec && `${spec.vcpus ?? 1}${mark('vcpus')}`,
+              Memory: bytes(vm.memory) + mark('memory') + (held ? `; it holds ${bytes(held)} on its node` : ''),
               'At most': capOf(vm),
               Networks:
-                vm.nics
-                  ?.map((nic) => [nic.network ?? nic.tap, nic.address ?? nic.mac].filter(Boolean).join(': '))
-                  .join(', ') || 'None',
+                (vm.nics
+                  ?.map((nic) =>
+                    [nic.network ?? nic.tap, nic.address ?? nic.reported?.join(' ') ?? nic.mac]
+                      .filter(Boolean)
+                      .join(': '),
+                  )
+                  .join(', ') || 'None') + mark('networks'),
               'Published ports': vm.publish?.join(', '),
-              'Boots by': spec && (spec.boot?.kernel ? 'A kernel' : spec.boot?.uefi ? 'UEFI' : 'BIOS'),
+              'Boots by': spec && firmwareOf(spec) + mark('boot'),
+              'Boots first': spec?.boot?.order?.join(', '),
+              'Guest agent': typeof vm.agent === 'boolean' && (vm.agent ? 'It answers' : 'It does not answer'),
               Login: spec?.cloud_init?.user,
               VMM: VMMS[detail?.process?.vmm ?? detail?.definition.vmm ?? ''],
               'If its node dies': vm.ha === false ? 'It stays down' : 'It restarts on another',
+              Protected: vm.protected && 'From deletion, and from being overwritten by a backup',
+              Tags: vm.tags?.join(', '),
+              Notes: spec?.notes && <span class="prose">{spec.notes}</span>,
             }}
           />
         </Card>
@@ -189,6 +221,22 @@ export function VmPage({ name, tab }: { name: string; tab: string }) {
           Show node
         </a>
       </Notice>
+      <Notice
+        tone="warn"
+        text={
+          !!vm.pending?.length &&
+          `These changes wait for a restart: ${vm.pending.map((key) => KEYS[key] ?? key.replaceAll('_', ' ')).join(', ')}.`
+        }
+      >
+        <ActionButton action={others.reboot} />
+      </Notice>
+      <Notice
+        tone="warn"
+        text={
+          vm.restoring &&
+          `It cannot start until the restore over it has finished. If that has failed, repeat it, or restore the snapshot ${vm.restoring}.`
+        }
+      />
       <Move vm={vm} />
       <OpenTasks where={(task) => task.subject === name} />
       <Body vm={vm} tab={tab} />

@@ -1,0 +1,101 @@
+// What can be done with several VMs at once. What takes time is one task, which goes on without the page.
+
+import { count, some } from '../format';
+import { FORMAT_WITH_GUESTS, hasFormat } from '../state';
+import type { Api, Vm } from '../types';
+import { type Action, type Step, table, type Values } from './action';
+import { backupScheduleAction } from './backup-schedules';
+import { historyActions, keepOf } from './history';
+import { repositoryField } from './parts';
+import { vmActions } from './vms';
+
+/** The action of one VM gives the fields, and the command for each. */
+function each(
+  label: string,
+  all: Vm[],
+  one: (vm: Vm) => Action,
+  work?: (v: Values) => Omit<Api['EachVm'], 'vms'>,
+): Action {
+  const [vms, first] = [all.map((vm) => vm.name), all[0] && one(all[0])];
+  return {
+    label,
+    title: `${label}: ${count(vms.length, 'VM')}`,
+    role: first?.role ?? 'operator',
+    applies: vms.length > 0,
+    text: `For ${some(vms, 12)}:\n${label.startsWith('Schedule') ? 'This replaces its schedule. ' : ''}${first?.text ?? ''}`.replace(
+      /:\n$/,
+      '.',
+    ),
+    fields: first?.fields,
+    background: !!work,
+    plan(v): Step | Step[] {
+      const steps = all.flatMap((vm) => one(vm).plan(v, {}));
+      return work && hasFormat(FORMAT_WITH_GUESTS)
+        ? { commands: steps.flatMap((step) => step.commands), work: { 'each-vm': { vms, ...work(v) } }, files: [] }
+        : steps;
+    },
+  };
+}
+
+export function selectionActions(all: Vm[]) {
+  const [off, on] = [all.filter((vm) => vm.state === 'stopped'), all.filter((vm) => vm.state !== 'stopped')];
+  const history = ({ name }: Vm) => historyActions({ kind: 'vm', name }, { daily: 7 });
+  const deletable = off.filter((vm) => !vm.protected);
+  const remove = each(
+    'Delete',
+    deletable,
+    (vm) => vmActions(vm).remove,
+    (v) => ({ verb: 'delete', volumes: !!v.volumes }),
+  );
+  return table({
+    start: {
+      ...each(
+        'Start',
+        off,
+        (vm) => vmActions(vm).start,
+        () => ({ verb: 'start' }),
+      ),
+      fields: [],
+    },
+    stop: each(
+      'Shut down',
+      on,
+      (vm) => vmActions(vm).stop,
+      () => ({ verb: 'stop' }),
+    ),
+    snapshot: each(
+      'Snapshot',
+      all,
+      (vm) => history(vm).snapshot,
+      (v) => ({ verb: 'snapshot', snapshot: v.name }),
+    ),
+    backUp: {
+      ...each(
+        'Back up',
+        all,
+        (vm) => history(vm).backUp,
+        (v) => ({ verb: 'backup', repository: v.repository }),
+      ),
+      fields: [repositoryField()],
+    },
+    reboot: each(
+      'Restart',
+      on,
+      (vm) => vmActions(vm).reboot,
+      () => ({ verb: 'reboot' }),
+    ),
+    schedule: each(
+      'Schedule snapshots',
+      all,
+      (vm) => history(vm).schedule,
+      (v) => ({ verb: 'schedule', schedule: keepOf(v) }),
+    ),
+    scheduleBackups: each('Schedule backups', all, ({ name }) => backupScheduleAction({ kind: 'vm', name })),
+    remove: {
+      ...remove,
+      text: `${remove.text} VMs that run or are protected are left out.`,
+      fields: [{ key: 'volumes', label: 'Delete their volumes and snapshots too', type: 'check', value: 'on' }],
+      confirm: `delete ${deletable.length}`,
+    },
+  });
+}
