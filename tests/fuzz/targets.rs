@@ -27,6 +27,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("ledger", unibody_control::ledger::fuzz_ledger),
     ("record", unibody_dataplane::store::fuzz::record),
     ("superblock", unibody_dataplane::store::fuzz::superblock),
+    ("vm_description", unibody_jobs::vm::import::fuzz_description),
     ("vm_spec", unibody_vmm_adapter::fuzz_spec),
     ("wire_asker", unibody_dataplane::wire::fuzz::wire_asker),
     ("wire_frame", unibody_dataplane::wire::fuzz::wire_frame),

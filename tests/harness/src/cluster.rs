@@ -103,6 +103,7 @@ impl Drop for Cluster {
                 if let Ok(Some(vmm)) = find(&root, &name) {
                     vmm.kill(&name).ok();
                 }
+                root.remove_tpm(&name);
             }
             if std::thread::panicking() {
                 eprintln!("--- n{node} said:\n{}", self.log(node));
@@ -142,6 +143,11 @@ impl Cluster {
     /// The disk with which a node has joined.
     pub fn disk(&self, node: usize) -> String {
         self.str(&format!("d{node}.img"))
+    }
+
+    /// Runs a script in the directory of the cluster, which has to succeed. Returns its output.
+    pub fn shell(&self, script: &str) -> String {
+        crate::program::stdout(Command::new("sh").args(["-ec", script]).current_dir(self.str("")))
     }
 
     /// Formats another disk. Returns its path.

@@ -58,3 +58,10 @@ pub fn core_flag(node: usize, flags: &[&str]) -> Option<String> {
     let core = cores[(std::process::id() as usize + node) % cores.len()];
     (!flags.contains(&"--cores") && !flags.contains(&"--config")).then(|| format!("--cores={core}"))
 }
+
+/// The variables that give a program another clock. `clock` is in the notation of libfaketime.
+pub fn fake_clock(clock: &str) -> Result<[(&'static str, String); 2]> {
+    const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+    std::fs::metadata(LIBRARY).context("install the Debian package libfaketime")?;
+    Ok([("LD_PRELOAD", LIBRARY.into()), ("FAKETIME", clock.into())])
+}

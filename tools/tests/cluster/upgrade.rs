@@ -9,9 +9,9 @@ use unibody_vmm_adapter::{VmmKind, guest};
 use super::load::Load;
 use super::wait_until;
 
-fn last_release() -> Option<std::path::PathBuf> {
+fn release(commit: &str) -> Option<std::path::PathBuf> {
     std::env::split_paths(&std::env::var_os("UNIBODY_RELEASES")?)
-        .find(|path| path.to_string_lossy().contains("382bbf0"))
+        .find(|path| path.to_string_lossy().contains(commit))
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
 
 #[test]
 fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
-    let Some(old) = last_release().filter(|_| can_run(VmmKind::Qemu)) else {
+    let Some(old) = release("382bbf0").filter(|_| can_run(VmmKind::Qemu)) else {
         return eprintln!(
             "SKIPPED the upgrade under a guest: it needs QEMU, and 382bbf0 in UNIBODY_RELEASES"
         );
@@ -100,7 +100,7 @@ fn a_guest_works_through_an_upgrade_and_the_way_back_and_then_moves() {
 
 #[test]
 fn nodes_are_killed_under_load_at_each_step_to_encryption() {
-    let Some(old) = last_release() else {
+    let Some(old) = release("382bbf0") else {
         return eprintln!("SKIPPED the upgrade with kills: it needs 382bbf0 in UNIBODY_RELEASES");
     };
     let cluster = Plan {
@@ -173,4 +173,46 @@ fn nodes_are_killed_under_load_at_each_step_to_encryption() {
     });
     load.end();
     super::end(shared);
+}
+
+#[test]
+fn a_guest_of_2ecf6605_with_uefi_a_display_and_a_cdrom_migrates() {
+    let Some(old) = release("2ecf6605").filter(|_| can_run(VmmKind::Qemu)) else {
+        return eprintln!(
+            "SKIPPED the migration of an old guest: it needs QEMU, and 2ecf6605 in UNIBODY_RELEASES"
+        );
+    };
+    let mut cluster = Plan {
+        program: Some(old.clone()),
+        ..Plan::with(&["--memory=512M"])
+    }
+    .start(2, 2);
+    cluster.shell(&format!(
+        "yes medium | head -c 1M >cd.iso; {old:?} vm create a --iso cd.iso --uefi --windows --disk 64M --memory 256M --network none --no-ha --no-start --node-dir {}", cluster.home(1)));
+    cluster.start_vm(1, "a").unwrap();
+    cluster.console_dialog(
+        1,
+        "a",
+        &[("Shell>", "set -v mark kept\recho is-%mark%\r"), ("is-kept", "")],
+    );
+    for node in [2, 1] {
+        cluster.process(node).signal(Signal::TERM);
+        assert!(cluster.wait_end(node).success());
+        cluster.restart(node);
+        cluster.wait_whole(node);
+    }
+    cluster.wait(1, "the format is raised", |status| {
+        status["format"] == unibody_state::FORMAT
+    });
+    cluster.move_vm("a", 2);
+    cluster.console_dialog(
+        1,
+        "a",
+        &[
+            ("", "echo still-%mark%\r"),
+            ("still-kept", "dblk blk1 100\r"),
+            ("medium", ""),
+        ],
+    );
+    assert!(cluster.status(1)["vms"][0]["pending"].is_null());
 }

@@ -1,6 +1,8 @@
-//! Follows `docs/using/first-vm.md` with a real Debian under emulation: as the guest of a cluster, and as a machine with the package.
+//! A real Debian under emulation: as the guest of a cluster, and as a machine with the package.
 
 mod first_vm;
+mod foreign;
+mod guest_files;
 mod package;
 mod wireguard;
 

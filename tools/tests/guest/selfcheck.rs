@@ -90,10 +90,8 @@ impl Bench {
         let image = image(self.dir.path(), "more.img", 16 << 20)?;
         let daemon = StorageDaemon::start(&image, &self.dir.path().join("more.sock"), 1)?;
         let volume = VolumeSpec {
-            name: "more".to_owned(),
             socket: daemon.socket().to_path_buf(),
-            queues: 1,
-            readonly: false,
+            ..VolumeSpec::new("more")
         };
         Ok((daemon, volume))
     }

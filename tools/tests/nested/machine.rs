@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::debian::{Debian, Kind};
 use unibody_harness::guest::small_boot_files;
-use unibody_harness::{Owned, tool};
+use unibody_harness::{Owned, fake_clock, tool};
 
 use crate::nested::node::{TIMEOUT, output, tail};
 use crate::nested::steps::FIRMWARE;
@@ -21,7 +21,6 @@ const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitig
 /// of the guest's firmware make QEMU 7.2 to 11.1 abort. QEMU's own `-icount` does not do: with it the guest locks up now and then.
 const SLOWDOWN: u32 = 5;
 const CACHE: &str = env!("CARGO_TARGET_TMPDIR");
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// What `init.sh` prints last, before a number.
 const END: &str = "machine: exit code ";
 
@@ -92,8 +91,7 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) 
 
 /// Makes the clock of a QEMU [`SLOWDOWN`] times slower.
 pub(crate) fn slow_clock(qemu: &mut Command) {
-    qemu.env("LD_PRELOAD", FAKETIME);
-    qemu.env("FAKETIME", format!("+0 x{}", 1.0 / f64::from(SLOWDOWN)));
+    qemu.envs(fake_clock(&format!("+0 x{}", 1.0 / f64::from(SLOWDOWN))).unwrap());
 }
 
 fn boot(qemu: &Path, dir: &Path, image: &Path, test: &str) -> Result<Owned> {
@@ -160,10 +158,7 @@ pub(crate) fn run(test: &str, more: Prepare) -> Result<()> {
         let version = output(Command::new(program).arg("--version"))?;
         println!("{}", version.lines().next().unwrap_or_default());
     }
-    ensure!(
-        Path::new(FAKETIME).exists(),
-        "install the Debian package libfaketime"
-    );
+    fake_clock("+0")?;
     Debian::check_machine()?;
     let cache = Path::new(CACHE);
     let (image, dir) = (

@@ -79,6 +79,7 @@ fn jobs_report_their_progress() {
         layout: Default::default(),
         socket: Some(place.path("w.sock")),
         salvage: false,
+        replace: false,
     };
     assert_eq!(restore.run(&target, &caller).unwrap().volumes, ["w"]);
     assert!(content(&place, &target, "w") == image);

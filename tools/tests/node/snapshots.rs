@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use serde_json::Value;
-use unibody_harness::each;
+use unibody_harness::{core_flag, each, fake_clock, program, skip};
 
 use super::archive::{pack, unpack};
 use super::common::{Node, Place, Scene, create_unmirrored, runs, serve};
@@ -345,8 +345,25 @@ fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
 /// The writes of the fixture: offset, length and byte. A snapshot follows each of the first two.
 const PAINTED: [(usize, usize, u8); 4] = [(0, 98_304, 1), (4096, 4096, 2), (65_536, 8192, 0), (512, 512, 4)];
 
+/// Two days after the fixture was made. Its snapshot `before-restore` expires after seven.
+const FIXTURE_CLOCK: &str = "@2026-12-28 08:00:00";
+
 fn start_fixture(place: &Place) -> Node {
-    serve(place, &[&place.str("a.img"), &place.str("b.img")], &[])
+    let mut command = program();
+    command
+        .args(["serve", "--state", &place.str("state")])
+        .args(core_flag(0, &[]));
+    command.args(["--disk", &place.str("a.img"), "--disk", &place.str("b.img")]);
+    command
+        .envs(fake_clock(FIXTURE_CLOCK).unwrap())
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    let (node, line) = Node::spawn_command(command, ["--control", &place.str("state/control.sock")]);
+    assert_eq!(line, "ready\n");
+    // A killed node would leave these files of libfaketime behind.
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        std::fs::remove_file(format!("/dev/shm/{name}_{}", node.pid())).ok();
+    }
+    node
 }
 
 #[test]
@@ -373,6 +390,9 @@ fn make_the_fixture() {
 
 #[test]
 fn the_first_disks_with_snapshots_are_read() {
+    if let Err(why) = fake_clock(FIXTURE_CLOCK) {
+        return skip(why);
+    }
     let place = Place::new();
     unpack(include_bytes!("snapshots.bin"), &place.path(""));
     let node = start_fixture(&place);

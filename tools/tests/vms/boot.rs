@@ -5,7 +5,8 @@ use std::process::Command;
 
 use serde_json::json;
 use unibody_harness::guest::boot_disk;
-use unibody_harness::{skip, stdout};
+use unibody_harness::net::Net;
+use unibody_harness::{Plan, skip, stdout, words};
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run};
@@ -16,6 +17,7 @@ type Need = (&'static str, &'static str);
 const XORRISO: Need = ("/usr/bin/xorriso", "xorriso");
 const MTOOLS: Need = ("/usr/bin/mformat", "mtools");
 const OVMF: Need = ("/usr/share/OVMF/OVMF_CODE_4M.fd", "ovmf");
+const SWTPM: Need = ("/usr/bin/swtpm", "swtpm");
 const NETBOOT: Need = (
     "/usr/lib/debian-installer/images/12/amd64/text",
     "debian-installer-12-netboot-amd64",
@@ -203,4 +205,41 @@ fn uefi_variables_follow_the_vm_to_another_node_and_back_to_a_snapshot() {
     }
     cluster.run(1, &["vm", "kill", "a"]);
     cluster.refuses(1, &["vm", "remove-volume", "a", "a.uefi"], "UEFI variables");
+}
+
+#[test]
+fn the_machine_for_windows_11_starts_and_migrates() {
+    let Some(net) = has(&[OVMF, SWTPM]).then(|| Net::new(2)).flatten() else {
+        return;
+    };
+    let cluster = Plan {
+        disk: "256M",
+        flags: vec!["--memory=512M".into()],
+        ..Plan::on(net)
+    }
+    .start(2, 2);
+    cluster.shell("yes medium | head -c 1M >cd.iso");
+    let line = words("vm create a --windows --uefi --memory 256M --disk 64M --no-ha --no-start --iso");
+    cluster.run(1, &[&line[..], &[&cluster.str("cd.iso")]].concat());
+    cluster.start_vm(1, "a").unwrap();
+    cluster.console_shows(1, "a", "BdsDxe");
+    let devices = |node| {
+        let line = std::fs::read_to_string(format!("/proc/{}/cmdline", cluster.vmm(node, "a").unwrap().pid))
+            .unwrap();
+        ["vmgenid", "e1000e", "ide-hd", "tpm-crb"].map(|kind| {
+            line.split('\0')
+                .find(|word| word.starts_with(kind))
+                .expect(kind)
+                .to_owned()
+        })
+    };
+    let before = devices(1);
+    cluster.move_vm("a", 2);
+    assert_eq!(devices(2), before);
+    // Only a restore tells the guest that its disk has gone back.
+    cluster.run(1, &words("snapshot take a s"));
+    cluster.run(1, &words("vm kill a"));
+    cluster.run_after(1, &words("snapshot restore a s"), "in use");
+    cluster.start_vm(2, "a").unwrap();
+    assert_ne!(devices(2)[0], before[0]);
 }

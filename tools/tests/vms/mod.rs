@@ -2,13 +2,16 @@
 
 mod balance;
 mod boot;
+mod chores;
 mod commands;
 mod common;
 mod confinement;
 mod create;
 mod crowding;
 mod files;
+mod hardware;
 mod hosting;
+mod import;
 mod machine;
 mod moves;
 mod operator;

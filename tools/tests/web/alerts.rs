@@ -43,7 +43,7 @@ fn web_server() -> (String, Requests) {
     served
 }
 
-fn mail_server(cluster: &Cluster) -> (String, Owned) {
+fn mail_server(cluster: &Cluster, flags: &[&str]) -> (String, Owned) {
     let (address, mut python) = (free_address(), Command::new("/usr/bin/python3"));
     python.args([
         "-m",
@@ -55,7 +55,7 @@ fn mail_server(cluster: &Cluster) -> (String, Owned) {
         "aiosmtpd.handlers.Mailbox",
         &cluster.str("mail"),
     ]);
-    let server = Owned::new(python.spawn().unwrap());
+    let server = Owned::new(python.args(flags).current_dir(cluster.str("")).spawn().unwrap());
     wait("aiosmtpd listens", || TcpStream::connect(&address).ok());
     (format!("smtp://{address}"), server)
 }
@@ -63,7 +63,7 @@ fn mail_server(cluster: &Cluster) -> (String, Owned) {
 #[test]
 fn a_dead_node_makes_one_mail_and_one_signed_webhook() {
     let mut cluster = Plan::with(&["--out-after=3600"]).start(3, 3);
-    let ((url, requests), (smtp, _server)) = (web_server(), mail_server(&cluster));
+    let ((url, requests), (smtp, _server)) = (web_server(), mail_server(&cluster, &[]));
     let (secret, mail_dir) = (cluster.str("secret"), cluster.str("mail/new"));
     std::fs::write(&secret, "a \"key\"\n").unwrap();
     let mail = format!("--mail it@example.com --from unibody@example.com --server {smtp}");
@@ -177,4 +177,37 @@ fn a_node_without_a_majority_calls_for_help_and_takes_everybody_for_a_viewer() {
             .filter(|calls| *calls > 0)),
         1
     );
+}
+
+#[test]
+fn a_local_relay_with_its_own_certificate_gets_mail() {
+    let cluster = Plan::with(&[]).start(1, 0);
+    let host = free_address().split(':').next().unwrap().to_owned();
+    cluster.shell(&format!("for name in relay other; do openssl req -x509 -nodes -subj /CN=$name -addext subjectAltName=IP:{host} -keyout $name.key -out $name.pem; done"));
+    let (smtp, _server) = mail_server(&cluster, &["--tlscert=relay.pem", "--tlskey=relay.key"]);
+    let trust = |name| format!(" --certificate {}", cluster.str(name));
+    for (flags, said) in [
+        ("", r#""sent":["n1"]"#),
+        (&trust("relay.pem"), r#""sent":["n1"]"#),
+        (&trust("other.pem"), "certificate"),
+        (" --tls off", "STARTTLS"),
+    ] {
+        cluster.run(
+            1,
+            &words(&format!(
+                "alert add mail --mail it@example.com --from unibody@example.com --server {smtp}{flags}"
+            )),
+        );
+        let output = cluster
+            .command(1, &words("alert test mail --json"))
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout)
+                .replace([' ', '\n'], "")
+                .contains(said),
+            "{flags}: {output:?}"
+        );
+    }
+    assert_eq!(std::fs::read_dir(cluster.str("mail/new")).unwrap().count(), 2);
 }

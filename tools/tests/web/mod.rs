@@ -1,6 +1,7 @@
 //! The web console in a real browser, its demo, and alerts.
 
 mod alerts;
+mod certificates;
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -62,4 +63,23 @@ fn the_link_of_the_demo_logs_in_and_shows_the_load() {
             && json("v1/history?of=node/n3&seconds=600")["samples"][0].is_object())
         .then_some(())
     });
+}
+
+/// `cargo xtask test --ci` installs the generator.
+#[test]
+fn a_generated_client_uploads_creates_changes_and_deletes() {
+    let Ok(programs) = std::env::var("UNIBODY_PYTHON_TOOLS") else {
+        return unibody_harness::skip(
+            "UNIBODY_PYTHON_TOOLS must name a directory with openapi-python-client and its python",
+        );
+    };
+    let (cluster, tools) = (
+        unibody_harness::Cluster::start(2, "256M"),
+        env!("CARGO_MANIFEST_DIR"),
+    );
+    let token = cluster.run(1, &["token", "add", "a", "--role=admin"]);
+    cluster.shell(&format!(
+        "PATH='{programs}':$PATH; echo '{{post_hooks: [], content_type_overrides: {{application/x-ndjson: application/octet-stream}}}}' >config.yml
+        openapi-python-client generate --path '{tools}/../docs/formats/openapi.json' --config config.yml --meta none --output-path generated --fail-on-warning >&2
+        PYTHONPATH=. python '{tools}/tests/web/client.py' {} {token}", cluster.address(1)));
 }

@@ -57,6 +57,9 @@ const PACKAGES: &[(&str, &str)] = &[
     ("fdisk", "/sbin/sfdisk"),
     ("libfaketime", "/usr/lib/x86_64-linux-gnu/faketime"),
     ("dpkg-dev", "/usr/bin/dpkg-shlibdeps"),
+    ("swtpm", "/usr/bin/swtpm"),
+    ("procps", "/usr/bin/pkill"),
+    ("python3-venv", "/usr/share/python-wheels"),
     ("openssl", "/usr/bin/openssl"),
     ("chromium", "/usr/bin/chromium"),
     ("python3-aiosmtpd", "/usr/lib/python3/dist-packages/aiosmtpd"),
@@ -107,6 +110,31 @@ fn install(missing: &[&str]) -> Result<()> {
         .args(["install", "-y", "-qq", "--no-install-recommends"])
         .args(missing)
         .env("DEBIAN_FRONTEND", "noninteractive"))
+}
+
+/// Installs libguestfs, and a kernel for it if the machine has none, as in a container.
+pub(crate) fn libguestfs() -> Result<()> {
+    if works("guestfish", "--version") {
+        return Ok(());
+    }
+    if std::fs::read_dir("/lib/modules").map_or(true, |kernels| kernels.count() == 0) {
+        install(&["tiny-initramfs", "linux-image-cloud-amd64"])?;
+    }
+    install(&["guestfish", "libguestfs-xfs"])
+}
+
+/// Installs the generator of an API client. Returns the directory with it and its Python.
+pub(crate) fn client_generator() -> Result<OsString> {
+    let dir = std::path::absolute(target().join("python"))?;
+    run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&dir))?;
+    run(Command::new(dir.join("bin/pip")).args([
+        "install",
+        "--quiet",
+        "--no-deps",
+        "-r",
+        "tools/tests/web/requirements.txt",
+    ]))?;
+    Ok(dir.join("bin").into())
 }
 
 /// Installs npm if it is missing. The page is built with it.
@@ -197,7 +225,7 @@ pub(crate) fn debian_images() -> Result<()> {
         );
     }
     let script = source().join("tests/harness/src/guest/debian.sh");
-    ["cloud", "server"].into_iter().try_for_each(|kind| {
+    ["cloud", "server", "foreign"].into_iter().try_for_each(|kind| {
         run(Command::new("unshare")
             .args(["--mount", "sh"])
             .arg(&script)

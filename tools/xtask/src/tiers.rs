@@ -128,8 +128,11 @@ impl Tier {
     }
 }
 
-/// Each phase with its filter, and the number of its tests that run at once.
-pub(crate) fn phases(cores: usize) -> [(&'static str, String, usize); 3] {
+/// A name, a filter, and the number of tests that run at once.
+pub(crate) type Phase = (&'static str, String, usize);
+
+/// The phases of the tests that compute, of nodes, and of guests.
+pub(crate) fn phases(cores: usize) -> [Phase; 3] {
     let (computing, guests) = (filter(COMPUTING), filter(GUESTS));
     // These wait more than they work. All share one disk, and one user's limit on locked memory.
     let nodes = format!("(not ({computing} | {guests}))");

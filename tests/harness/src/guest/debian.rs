@@ -21,6 +21,8 @@ pub enum Kind {
     Cloud,
     /// A node: Debian 13 with the drivers of real machines, and all that our package needs.
     Server,
+    /// A guest from another hypervisor: Debian 12 without virtio, with a signed boot loader and the tools for a TPM.
+    Foreign,
 }
 
 /// The image, in its cache directory.
@@ -49,6 +51,7 @@ impl Debian {
         let kind = match kind {
             Kind::Cloud => "cloud",
             Kind::Server => "server",
+            Kind::Foreign => "foreign",
         };
         run(Command::new("unshare")
             .args(["--mount", "sh", SCRIPT])

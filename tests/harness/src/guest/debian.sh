@@ -1,8 +1,9 @@
 #!/bin/sh
 # `unshare --mount sh debian.sh CACHE KIND` builds an image in CACHE/debian-KIND, unless it is there: debian.qcow2, and copies of its
-# kernel and initramfs. It needs root. Both kinds are made to boot fast under emulation.
+# kernel and initramfs. It needs root. All kinds are made to boot fast under emulation.
 #   cloud   Debian 12 for guests, with cloud-init. It boots by BIOS and by UEFI.
 #   server  Debian 13 for nodes, with the drivers of real machines. It has no boot loader.
+#   foreign Debian 12 as another hypervisor had it: without virtio. It boots by BIOS and by Secure Boot, into foreign-init.sh.
 set -eu
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C
 umask 022
@@ -12,10 +13,11 @@ mkdir -p "$1"
 kind=$2 dir=$1/debian-$2
 exec 9>"$dir.lock"
 flock 9
-if cmp -s "$0" "$dir/built.sh"; then exit; fi
+init=$(realpath "$(dirname "$0")/foreign-init.sh")
+if cat "$0" "$init" | cmp -s - "$dir/built.sh"; then exit; fi
 rm -rf --one-file-system "$dir"
 mkdir "$dir"
-cp "$0" "$dir/build.sh"
+cat "$0" "$init" >"$dir/build.sh"
 cd "$dir"
 
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | head -n 1)
@@ -23,9 +25,13 @@ mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: De
 apt-config dump Acquire::http Acquire::https Acquire::Check-Date Acquire::Check-Valid-Until >apt.conf
 
 base=tiny-initramfs,systemd-sysv,udev,dbus,e2fsprogs,iputils-ping,iproute2
+export EARLY=virtio_pci,virtio_blk
 if [ "$kind" = cloud ]; then
     release=bookworm
     packages=linux-image-cloud-amd64,grub-pc-bin,grub-efi-amd64-bin,sudo,openssh-server,cloud-init,cloud-guest-utils
+elif [ "$kind" = foreign ]; then
+    release=bookworm EARLY=ahci,sd_mod,crc32c_generic,ext4
+    packages=linux-image-amd64,grub-pc-bin,grub-efi-amd64-signed,shim-signed,cryptsetup-bin,tpm2-tools,qemu-guest-agent,busybox-static
 else
     release=trixie
     # The machine reaches no mirror, so the dependencies of our package are installed here.
@@ -37,7 +43,7 @@ mmdebstrap --mode=root --variant=apt --include="$base,$packages" --aptopt=apt.co
     --dpkgopt='path-exclude=/usr/share/locale/*' --dpkgopt='path-exclude=/usr/share/i18n/locales/*' \
     --dpkgopt='path-exclude=/usr/lib/modules/*/kernel/drivers/gpu/*' \
     --setup-hook='mkdir -p "$1/etc/tiny-initramfs" && printf "%s\n" AUTO_MODULES=no MICROCODE=no \
-        INCLUDE_MODULES=virtio_pci,virtio_blk >"$1/etc/tiny-initramfs/tiny-initramfs.conf"' \
+        INCLUDE_MODULES=$EARLY >"$1/etc/tiny-initramfs/tiny-initramfs.conf"' \
     --customize-hook='chroot "$1" sh -c "cd /opt && apt-get download libgcc-s1"' \
     "$release" root "deb $mirror $release main"
 
@@ -101,11 +107,12 @@ cloud_settings() {
         >root/etc/cloud/cloud.cfg.d/test.cfg
 }
 
+# $1: the root device, and more for the kernel.
 boot_loaders() {
     mkdir -p root/boot/grub
     fast='mitigations=off tsc=nowatchdog no_timer_check cryptomgr.notests norandmaps no5lvl noxsave init_on_alloc=0'
     printf '%s\n' serial 'terminal_output serial' 'echo GRUB loads Linux' \
-        "linux /vmlinuz root=/dev/vda1 rw console=ttyS0 quiet $fast" 'initrd /initrd.img' boot >root/boot/grub/grub.cfg
+        "linux /vmlinuz root=$1 rw console=ttyS0 quiet $fast" 'initrd /initrd.img' boot >root/boot/grub/grub.cfg
     # The boot sector loads the rest of GRUB from the sectors that follow it.
     head -c 440 root/usr/lib/grub/i386-pc/boot.img | dd of=disk conv=notrunc status=none
     chroot root grub-mkimage -O i386-pc -p '(hd0,msdos1)/boot/grub' -o /boot/grub/core.img \
@@ -113,25 +120,46 @@ boot_loaders() {
     dd if=root/boot/grub/core.img of=disk seek=1 conv=notrunc status=none
     chroot root grub-mkimage -O x86_64-efi -p '(,msdos1)/boot/grub' -o /boot/grub/core.efi \
         part_msdos ext2 normal linux serial echo
-    mformat -i disk@@1M -T 6144 -h 2 -s 32 ::
+    mformat -i disk@@1M -T 14336 -h 2 -s 32 ::
     mmd -i disk@@1M ::EFI ::EFI/BOOT
     mcopy -i disk@@1M root/boot/grub/core.efi ::EFI/BOOT/BOOTX64.EFI
 }
 
+foreign_settings() {
+    install "$init" root/init
+    printf '%s\n' '#!/bin/sh' 'echo the agent shuts down >/dev/console' 'exec busybox poweroff -f' >shutdown
+    install shutdown root/usr/sbin/shutdown
+    find root/usr/lib/modules -name '*virtio*.ko' -exec mv -t root/opt {} +
+    rm -r root/opt/virtio_net.ko root/opt/virtio_scsi.ko root/usr/lib/modules/*/kernel/sound \
+        root/usr/lib/modules/*/kernel/drivers/media root/usr/lib/modules/*/kernel/drivers/net/wireless
+    chroot root depmod "$(ls root/usr/lib/modules)"
+    boot_loaders "UUID=$uuid rootwait init=/init"
+    # The unsigned loader stays beside the signed ones, for a test of Secure Boot.
+    mren -i disk@@1M ::EFI/BOOT/BOOTX64.EFI UNSIGNED.EFI
+    mcopy -i disk@@1M root/usr/lib/shim/shimx64.efi.signed ::EFI/BOOT/BOOTX64.EFI
+    mcopy -i disk@@1M root/usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed ::EFI/BOOT/grubx64.efi
+    printf '%s\n' 'search --file --set=root /boot/grub/grub.cfg' 'configfile /boot/grub/grub.cfg' >grub.cfg
+    mmd -i disk@@1M ::EFI/debian
+    mcopy -i disk@@1M grub.cfg ::EFI/debian
+}
+
 cp root/boot/vmlinuz-* vmlinuz
-if [ "$kind" = cloud ]; then mib=1536; else mib=3072; fi
+if [ "$kind" = server ]; then mib=3072; else mib=1536; fi
+uuid=$(cat /proc/sys/kernel/random/uuid)
 truncate -s "${mib}M" disk
 # The EFI partition lies before the root partition, which can then grow.
-printf '%s\n' 'start=4MiB, type=83, bootable' 'start=1MiB, size=3MiB, type=ef' |
+printf '%s\n' 'start=8MiB, type=83, bootable' 'start=1MiB, size=7MiB, type=ef' |
     sfdisk --quiet --no-reread --no-tell-kernel disk
 if [ "$kind" = cloud ]; then
     cp root/boot/initrd.img-* initrd.img
     cloud_settings
-    boot_loaders
+    boot_loaders /dev/vda1
+elif [ "$kind" = foreign ]; then
+    foreign_settings
 else
     server_initramfs
 fi
-mke2fs -q -F -t ext4 -d root -E offset=4194304,nodiscard,assume_storage_prezeroed=1 disk "$((mib - 4))M"
+mke2fs -q -F -t ext4 -U "$uuid" -d root -E offset=8388608,nodiscard,assume_storage_prezeroed=1 disk "$((mib - 8))M"
 qemu-img convert -f raw -O qcow2 disk debian.qcow2
 rm -rf --one-file-system root early disk apt.conf
 mv build.sh built.sh

@@ -1,11 +1,10 @@
 //! A Linux guest with ext4 on an encrypted, coded clone goes through a shutdown, a rescue, a failover and a failback.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use unibody_harness::guest::boot_files;
-use unibody_harness::{Cluster, Plan, can_run, each, skip, stdout, wait_within, words};
+use unibody_harness::{Cluster, Plan, can_run, each, skip, wait_within, words};
 use unibody_vmm_adapter::VmmKind;
 
 use super::ALL;
@@ -43,7 +42,7 @@ fn a_linux_guest_keeps_its_files_through_every_disaster() {
     let key = first.export_key();
     first.share_repository(&second);
     let image = "mkdir tree; head -c 16M /dev/urandom >tree/f0; (cd tree; md5sum f0 >sums); /sbin/mkfs.ext4 -q -b 4096 -d tree base.raw 256M";
-    stdout(Command::new("sh").args(["-ec", image]).current_dir(first.str("")));
+    first.shell(image);
     first.run(
         1,
         &[

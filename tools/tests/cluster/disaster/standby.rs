@@ -163,6 +163,9 @@ fn a_standby_has_one_instant_although_its_round_is_broken_off() {
     fill(&second, "a", "4");
     second.run(1, &words("standby hand-over web"));
     first.refuses(1, &words("standby follow web"), "--replace");
+    first.run(1, &words("vm set web --protect on"));
+    first.refuses(1, &words("standby follow web --replace"), "is protected");
+    first.run(1, &words("vm set web --protect off"));
     first.run(1, &words("standby follow web --replace"));
     first.run(1, &words("standby fail-over web"));
     stop(&first, "web");

@@ -1,0 +1,88 @@
+//! Renaming, protection, and a restore over the VM itself.
+
+use unibody_client::Client;
+use unibody_client::vms::RestoreStep;
+use unibody_harness::{each, stamps, words};
+
+use super::common::{Cluster, vm};
+
+#[test]
+fn a_backup_goes_over_its_own_vm_and_that_can_be_undone() {
+    let cluster = Cluster::start(2, "256M");
+    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+    let data = |mode, seed, size| stamps(&cluster.attach(1, "a"), mode, seed, size);
+    cluster.share_repository(&cluster);
+    run("vm create a --disk 16M --memory 64M --network none --no-start");
+    data("--fill", "1", "4M");
+    run(&format!("volume export a {}", cluster.str("then.raw")));
+    run("backup run a");
+    run("volume resize a --size 40M");
+    data("--fill", "2", "36M");
+    run("vm set a --protect on --tags büro,倉庫 --notes=Grüße");
+    for line in ["backup restore a --replace", "vm delete a --volumes --snapshots"] {
+        cluster.refuses(2, &words(line), "is protected");
+    }
+    run("vm rename a b");
+    run("vm set b --protect off");
+    assert_eq!(vm(&cluster.status(2), "b")["tags"][1], "倉庫");
+    run("vm create c --disk 16M --memory 64M --network none --no-start");
+    run("vm rename c a");
+    cluster.refuses(1, &words("backup restore a --replace"), "another VM");
+
+    run("backup restore a --replace --as b");
+    run(&format!("volume export a {}", cluster.str("now.raw")));
+    cluster.shell("truncate -s 40M then.raw; cmp then.raw now.raw");
+    let list = cluster.json(1, &words("snapshot list b"));
+    let undo = each(&list["snapshots"])
+        .filter_map(|one| one["name"].as_str())
+        .find(|name| name.starts_with("before-restore-"));
+    run(&format!("snapshot restore b {}", undo.unwrap()));
+    data("--verify-only", "2", "36M");
+
+    // Damage is found only when it is read.
+    cluster.shell("pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack; dd if=/dev/zero of=$pack bs=1 count=64 seek=$(($(wc -c <$pack) / 2)) conv=notrunc");
+    cluster.refuses(
+        1,
+        &words("backup restore a --replace --as b"),
+        "is as it was before",
+    );
+    data("--verify-only", "2", "36M");
+    assert!(vm(&cluster.status(1), "b")["restoring"].is_null());
+}
+
+#[test]
+fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
+    let cluster = Cluster::start(2, "256M");
+    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+    let restoring = || vm(&cluster.status(1), "a")["restoring"].clone();
+    // What a restore leaves behind when it is killed.
+    let interrupt = |snapshot: &str, volume: &str| {
+        run(&format!("snapshot take a {snapshot}"));
+        let step = RestoreStep {
+            generation: 1,
+            snapshot: Some(snapshot.into()),
+            volumes: vec![volume.into()],
+        };
+        Client::new(&cluster.address(1), &cluster.token(&["--api"]))
+            .mark_restore("a", &step)
+            .unwrap();
+    };
+    cluster.share_repository(&cluster);
+    run("vm create a --disk 16M --memory 64M --network none --no-start");
+    run("backup run a");
+    interrupt("first", "a");
+    run("backup restore a --replace");
+    assert!(restoring().is_null());
+
+    run("volume create later --size 16M");
+    run("vm add-volume a later");
+    interrupt("second", "later");
+    cluster.refuses(
+        1,
+        &words("backup restore a --replace"),
+        "partly written volume later",
+    );
+    assert_eq!(restoring(), "second");
+    run("snapshot restore a second");
+    run("backup restore a --replace");
+}

@@ -1,0 +1,99 @@
+//! Imports of whole VMs, and their refusals.
+
+use serde_json::json;
+use unibody_harness::{each, program, skip, tool};
+
+use super::common::Cluster;
+
+#[test]
+fn an_import_brings_all_disks_or_leaves_nothing() {
+    if let Err(why) = tool("qemu-img", "qemu-utils") {
+        return skip(why);
+    }
+    let cluster = Cluster::start(2, "256M");
+    cluster.shell(concat!(
+        "cp '", env!("CARGO_MANIFEST_DIR"), "'/../tests/fuzz/corpus/vm_description/* .
+        for n in 1 2; do head -c 2M /dev/urandom >$n.raw; qemu-img convert -O vmdk -o subformat=streamOptimized $n.raw erp-disk$n.vmdk; done
+        tar cf erp.ova vmware.ovf erp-disk?.vmdk; tar cf one.ova vmware.ovf erp-disk1.vmdk; head -c 3M erp.ova >cut.ova
+        cp erp.ova rotten.ova; dd if=1.raw of=rotten.ova bs=1K count=1 seek=3500 conv=notrunc
+        qemu-img convert -O vmdk -o subformat=monolithicFlat 1.raw dc1.vmdk; cp erp-disk2.vmdk dc1_1.vmdk
+        cp 1.raw vm-100-disk-0; qemu-img convert -O qcow2 2.raw vm-100-disk-1.qcow2
+        sha256sum --tag erp-disk?.vmdk >vmware.mf; mkdir mixed; cp vmware.* erp-disk1.vmdk mixed; cp erp-disk1.vmdk mixed/erp-disk2.vmdk
+        sed s,erp-disk2,mixed/erp-disk1, vmware.ovf >twins.ovf; tar cf twins.ova twins.ovf erp-disk1.vmdk mixed/erp-disk1.vmdk
+        mkdir in; sed 's,dc1.vmdk,../&,' windows.vmx >in/up.vmx; cp proxmox.conf in; ln -s ../1.raw in/vm-100-disk-0"));
+    let import = |file, flags: &[&str]| {
+        cluster.try_run(
+            1,
+            &[&["vm", "import", &cluster.str(file), "--network=none"], flags].concat(),
+        )
+    };
+    for (file, why) in [
+        ("one.ova", "names 2 disks"),
+        ("twins.ova", "have the same name"),
+        ("cut.ova", "cut.ova"),
+        ("rotten.ova", "erp-disk2.vmdk"),
+        ("mixed/vmware.ovf", "erp-disk2.vmdk does not match"),
+        ("in/up.vmx", "--disk scsi0:2="),
+        ("in/proxmox.conf", "--disk scsi0="),
+        ("1.raw", "vm create"),
+    ] {
+        let error = format!("{:#}", import(file, &[]).unwrap_err());
+        assert!(error.contains(why), "{error}");
+    }
+    assert!(
+        import("proxmox.conf", &["--dry-run", "--disk=virtio1=none", "--json"])
+            .unwrap()
+            .contains("the disk virtio1")
+    );
+    cluster.wait(1, "nothing is left", |status| {
+        status["volumes"] == json!([]) && status["vms"] == json!([])
+    });
+    import("vmware.ovf", &["--name=loose"]).unwrap();
+    cluster.run_after(1, &["vm", "delete", "loose", "--volumes"], "in use");
+    for (file, name) in [("erp.ova", "erp"), ("windows.vmx", "dc1"), ("proxmox.conf", "db")] {
+        import(file, &[]).unwrap();
+        for (volume, source) in [(name.to_owned(), 1), (format!("{name}.disk2"), 2)] {
+            cluster.run(
+                1,
+                &["volume", "export", &volume, &cluster.str("out.raw"), "--force"],
+            );
+            cluster.shell(&format!("cmp out.raw {source}.raw"));
+        }
+    }
+    for (first, order) in [
+        ("cdrom", json!(["cdrom", "disk:db"])),
+        ("disk", json!(["disk:db"])),
+    ] {
+        cluster.run(1, &["vm", "set", "db", "--boot", first]);
+        assert_eq!(
+            cluster.json(1, &["vm", "show", "db"])["spec"]["boot"]["order"],
+            order
+        );
+    }
+
+    // The first piece of an upload shows what would be refused.
+    let token = cluster.run(1, &["token", "add", "a", "--role=admin"]);
+    cluster.shell("qemu-img create -f qcow2 big.qcow2 32G; truncate -s 100M big.qcow2 erp.ova");
+    for (line, why) in [
+        ("vm import erp.ova --network=none", "already"),
+        ("vm import erp.ova --name=b --network=absent", "absent"),
+        (
+            "vm create b --image=big.qcow2 --disk=20G --no-cloud-init --network=none",
+            "32 GiB",
+        ),
+    ] {
+        let mut command = program();
+        command
+            .args(line.split(' '))
+            .current_dir(cluster.str(""))
+            .env("UNIBODY_API", cluster.address(1))
+            .env("UNIBODY_TOKEN", token.trim());
+        let output = command.output().unwrap();
+        assert!(
+            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(why),
+            "{output:?}"
+        );
+    }
+    let tasks = cluster.json(1, &["task", "list"]);
+    assert!(each(&tasks).all(|task| task["received"] == 0), "{tasks}");
+}
