@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use unibody_harness::figures::{range, ratio};
+use unibody_harness::figures::paired_row;
 use unibody_harness::guest::LinuxGuest;
 use unibody_harness::guest::backend::StorageDaemon;
 use unibody_harness::{FullDisk, LoopDevice, Place, parse_data_size};
@@ -150,14 +150,8 @@ fn main() -> Result<()> {
     println!("| pgbench at scale {scale}, one client | Unibody | qemu-storage-daemon | ratio |");
     println!("| --- | --- | --- | --- |");
     for (row, name) in ROWS.into_iter().enumerate() {
-        let (mut ours, mut theirs): (Vec<_>, Vec<_>) =
-            pairs.iter().map(|pair| (pair.0[row], pair.1[row])).unzip();
-        let ratio = ratio(&ours, &theirs);
-        println!(
-            "| {name} | {} | {} | {ratio} |",
-            range(&mut ours, 2),
-            range(&mut theirs, 2)
-        );
+        let figures = pairs.iter().map(|pair| (pair.0[row], pair.1[row]));
+        println!("{}", paired_row(name, figures, 2));
     }
     Ok(())
 }
