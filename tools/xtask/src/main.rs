@@ -11,6 +11,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
+use std::sync::Mutex;
 
 use anyhow::{Result, bail};
 use install::{prebuilt, works};
@@ -104,29 +105,46 @@ fn run_phases(tier: Tier, environment: &Environment) -> Result<()> {
         Tier::Quick => format!("{} & {}", tier.filter(), affected()),
         _ => tier.filter(),
     };
-    let profile = if tier == Tier::Soak { "soak" } else { "default" };
-    let (junit, times) = (
-        format!("target/nextest/{profile}/junit.xml"),
-        target().join("test-times"),
-    );
+    let times = target().join("test-times");
     fs::write(&times, "")?;
-    let (mut report, mut outcome) = (Report::default(), Ok(()));
-    for (phase, filter, at_once) in tiers::phases(std::thread::available_parallelism()?.get()) {
+    let report = Mutex::new(Report::default());
+    let run_phase = |(phase, filter, at_once): &tiers::Phase, profile: &str| {
         let mut nextest = install::nextest(&format!(
             "run {ALL} {} --cargo-quiet --profile {profile} -j {at_once} --no-fail-fast --no-tests=pass",
             tier.targets()
         ))?;
         nextest.args(["--success-output=never", "-E", &format!("{selected} & {filter}")]);
         nextest.envs(environment.clone()).env("UNIBODY_TIMES", &times);
+        if profile == "idle" {
+            nextest = step::when_idle(nextest.env("NEXTEST_SHOW_PROGRESS", "counter"));
+        }
+        let junit = format!("target/nextest/{profile}/junit.xml");
         fs::remove_file(&junit).ok();
-        outcome = outcome.and(step(phase, || run(&mut nextest)));
+        let outcome = step(phase, || run(&mut nextest));
         // There is none if no test has begun.
         if let Ok(text) = fs::read_to_string(&junit) {
-            report.add(&text)?;
+            report.lock().unwrap().add(&text)?;
         }
-    }
+        outcome
+    };
+    let phases = tiers::phases(std::thread::available_parallelism()?.get());
+    let outcomes = match tier {
+        // Both the seeds and the guests take long in this tier, and the guests leave cores idle.
+        Tier::Full => std::thread::scope(|scope| {
+            let [computing, nodes, guests] = &phases;
+            let computing = scope.spawn(|| run_phase(computing, "idle"));
+            [
+                run_phase(guests, "default"),
+                computing.join().expect("a phase should not panic"),
+                run_phase(nodes, "default"),
+            ]
+        }),
+        Tier::Soak => phases.map(|phase| run_phase(&phase, "soak")),
+        _ => phases.map(|phase| run_phase(&phase, "default")),
+    };
     report::print_slowest(&times)?;
-    report.finish(tier > Tier::Quick).and(outcome)
+    report.into_inner().unwrap().finish(tier > Tier::Quick)?;
+    outcomes.into_iter().collect()
 }
 
 /// Gets what the tests need besides their programs.
@@ -137,7 +155,8 @@ fn prepare(tier: Tier) -> Result<Environment> {
     }
     step("packages, beside the compilation", || {
         environment.extend(prebuilt("minio-server", "minio").map(|minio| ("UNIBODY_MINIO", minio.into())));
-        install::packages()
+        install::packages()?;
+        install::client_generator().map(|dir| environment.push(("UNIBODY_PYTHON_TOOLS", dir)))
     })?;
     step("types and lints of the page, beside the compilation", || {
         let path = install::path_with_node()?;
@@ -152,6 +171,7 @@ fn prepare(tier: Tier) -> Result<Environment> {
             .and_then(|()| npm("run --silent check"))
     })?;
     if tier >= Tier::Full {
+        step("libguestfs, beside the compilation", install::libguestfs)?;
         step("Debian images, beside the compilation", install::debian_images)?;
         environment.push((
             "UNIBODY_RELEASES",

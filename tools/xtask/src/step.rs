@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -46,6 +46,25 @@ pub(crate) fn print_times() {
     if !times.is_empty() {
         println!("\n wall s   CPU s  step\n{}", times.join("\n"));
     }
+}
+
+/// The same program, arguments and variables, at the lowest CPU priority.
+///
+/// Linux shares the CPU between sessions first, so the command gets a session of low weight. Ctrl-C does not reach that
+/// session: the command ends with its parent instead.
+pub(crate) fn when_idle(command: &Command) -> Command {
+    let script = r#"[ -w /proc/self/autogroup ] && echo 19 > /proc/self/autogroup; exec chrt --idle 0 "$@""#;
+    let mut idle = Command::new("setpriv");
+    idle.args(["--pdeathsig", "TERM", "setsid", "sh", "-c", script, "sh"]);
+    idle.arg(command.get_program()).args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => idle.env(name, value),
+            None => idle.env_remove(name),
+        };
+    }
+    idle.stdin(Stdio::null());
+    idle
 }
 
 /// Runs a command that has to succeed.
