@@ -15,6 +15,8 @@ use super::{Applied, Disk, NodeId, Refused, Replica, ReplicaState, State};
 pub const DISKS_MAX: usize = 1 << 12;
 /// The fill at which a disk counts as full. The rest is left to the writes of guests, so other work must not take it.
 pub const FULL_PERCENT: u64 = crate::planner::balance::FULL.0;
+/// The fill of a disk from which the snapshots that would expire are deleted early.
+pub const CRITICAL_PERCENT: u64 = 90;
 
 /// A disk, as the state records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -93,7 +93,7 @@ pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
 pub use delta::Delta;
-pub use disks::{DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
+pub use disks::{CRITICAL_PERCENT, DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use filter::{Allow, FILTER_ADDRESSES_MAX, FILTER_RULES_MAX, Filter, Prefix, Service};

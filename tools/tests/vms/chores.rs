@@ -86,3 +86,24 @@ fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
     run("snapshot restore a second");
     run("backup restore a --replace");
 }
+
+#[test]
+fn a_restore_that_would_fill_the_disks_is_undone_before_it_costs_a_snapshot() {
+    let cluster = Cluster::start(2, "256M");
+    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+    // The backup's snapshot, the present data and the restored data each take this part of each disk.
+    let mib = cluster.status(1)["disks"][0]["capacity"].as_u64().unwrap() * 32 / 100 / (1 << 20);
+    let data = |mode, seed| stamps(&cluster.attach(1, "a"), mode, seed, &format!("{mib}M"));
+    cluster.share_repository(&cluster);
+    run(&format!(
+        "vm create a --disk {mib}M --memory 64M --network none --no-start"
+    ));
+    data("--fill", "1");
+    run("backup run a");
+    run("snapshot take a healthy --for 1d");
+    data("--fill", "2");
+    cluster.refuses(1, &words("backup restore a --replace"), "would become 90 % full");
+    data("--verify-only", "2");
+    run("snapshot restore a healthy --discard");
+    data("--verify-only", "1");
+}

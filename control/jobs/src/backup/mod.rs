@@ -2,13 +2,15 @@
 //! pruned while no node answers.
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
-//! * `replace`: restores over a VM; `overwrite`: makes a volume equal to a backup; `reader`: reads a backup's disks at any offset
+//! * `replace`: restores over a VM; `brake`: stops that before disks are full; `overwrite`: makes a volume equal to a backup
+//! * `reader`: reads a backup's disks at any offset
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant; `scheduled`: the runs of schedules; `standby`: follows the backups of another site
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
 //! * `repository`: restic's format; `storage`, `directory`, `rclone`: where its files are
 
 mod access;
+mod brake;
 mod choose;
 mod directory;
 mod location;

@@ -51,7 +51,7 @@ pub(super) fn connect(
     Ok(volume)
 }
 
-/// Writes and flushes the volume. It cannot shrink, so its end becomes zeros.
+/// Writes and flushes the volume. It cannot shrink, so its end becomes zeros. `admit` gets the size of each write, and may refuse it.
 pub(super) fn run(
     index: &Index,
     (disk, files): (&Disk, &Files),
@@ -60,6 +60,7 @@ pub(super) fn run(
     }: Local<'_>,
     volume: &mut Client,
     traffic: &mut Traffic,
+    admit: &mut dyn FnMut(u64) -> Result<()>,
     caller: &Caller,
 ) -> Result<()> {
     let (name, size) = (&disk.name, volume.capacity());
@@ -85,6 +86,7 @@ pub(super) fn run(
             patch.mask == 0 || !volume.is_read_only(),
             "volume {name} is read-only here, and differs at the other site: remove the standby and this volume, and follow again"
         );
+        admit(u64::from(patch.mask.count_ones()) << 20)?;
         traffic.fetched += patch.fetched as u64;
         traffic.written += image::overwrite_parts(volume, at, patch.mask, &patch.bytes)?;
         caller.progress(name, done, unknown.len() as u64);

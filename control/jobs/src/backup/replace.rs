@@ -14,6 +14,7 @@ use unibody_client::vms::RestoreStep;
 use unibody_state::{FORMAT_WITH_GUESTS, require_format};
 use unibody_vmm_adapter::VmSpec;
 
+use super::brake::Brake;
 use super::manifest::{DEFINITION, Disk, PIECE};
 use super::overwrite::{self, Local, Traffic};
 use super::repository::{Files, Index};
@@ -32,6 +33,7 @@ fn write(
     new: (&Disk, &Files),
     volume: &mut Client,
     snapshot: Option<&str>,
+    admit: &mut dyn FnMut(u64) -> Result<()>,
     caller: &Caller,
 ) -> Result<()> {
     let (name, size) = (&new.0.name, volume.capacity());
@@ -50,6 +52,7 @@ fn write(
             },
             volume,
             traffic,
+            admit,
             caller,
         )?;
     }
@@ -61,13 +64,14 @@ fn write(
 }
 
 /// Repeats a step that fails while a node has not noticed that a client is gone, or during an election.
-fn insist<T>(step: impl Fn() -> Result<T>) -> Result<()> {
+fn insist<T>(step: impl Fn() -> Result<T>) -> Result<T> {
     let end = Instant::now() + STEP_TIMEOUT;
-    while let Err(error) = step() {
-        ensure!(Instant::now() < end, error);
-        std::thread::sleep(STEP_TIMEOUT / 100);
+    loop {
+        match step() {
+            Err(_) if Instant::now() < end => std::thread::sleep(STEP_TIMEOUT / 100),
+            outcome => return outcome,
+        }
     }
-    Ok(())
 }
 
 /// Returns the volumes that were written. `is_whole`: `disks` are all that the backup has.
@@ -139,6 +143,7 @@ pub(super) fn run(
     for (disk, size) in sizes {
         volumes.push((disk, overwrite::connect(target, disk, size)?));
     }
+    let mut brake = Brake::new(|| insist(|| Ok(target.disks_and_volumes()?.0)))?;
     let generation = RandomState::new().hash_one(name);
     let snapshot = vm
         .restoring
@@ -163,6 +168,7 @@ pub(super) fn run(
             (disk, files),
             volume,
             vm.restoring.is_none().then_some(&snapshot),
+            &mut |bytes| brake.admit(bytes),
             caller,
         );
         written.map_err(|error| space::explain(target, &disk.name, error))
@@ -170,7 +176,7 @@ pub(super) fn run(
     if let Err(error) = outcome {
         drop(volumes);
         return Err(error.context(match insist(|| target.restore_snapshot(Kind::Vm, name, &snapshot, true)) {
-            Ok(()) => format!("VM {name} is as it was before the restore"),
+            Ok(_) => format!("VM {name} is as it was before the restore"),
             Err(why) => format!("VM {name} is partly restored, and does not start until the restore is repeated (undoing it has failed: {why:#})"),
         }));
     }

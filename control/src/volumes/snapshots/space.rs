@@ -4,12 +4,12 @@ use unibody_client::status::DiskStatus;
 use unibody_dataplane::history::{Epochs, History};
 use unibody_dataplane::ids::{EXTENT, Version};
 use unibody_dataplane::store::EpochUsage;
-use unibody_state::{Disk, FULL_PERCENT, Refused, Volume};
+use unibody_state::{CRITICAL_PERCENT, Disk, FULL_PERCENT, Refused, Volume};
 
 /// From this fill of a disk on, in percent, clones and snapshots that are kept for ever are refused.
 pub(super) const TIGHT: u64 = FULL_PERCENT;
 /// From this fill on all snapshots are refused, and those that expire are deleted, the oldest first.
-pub(super) const CRITICAL: u64 = 90;
+pub(super) const CRITICAL: u64 = CRITICAL_PERCENT;
 /// From this fill on the newest are deleted first, because that lets the guest overwrite in place at once.
 pub(super) const FULL: u64 = 99;
 

@@ -144,7 +144,15 @@ impl Job<'_> {
         traffic: &mut Traffic,
     ) -> Result<()> {
         let mut volume = overwrite::connect(self.target, new.0, local.size)?;
-        overwrite::run(index, new, local, &mut volume, traffic, self.caller)
+        overwrite::run(
+            index,
+            new,
+            local,
+            &mut volume,
+            traffic,
+            &mut |_| Ok(()),
+            self.caller,
+        )
     }
 
     pub(super) fn round(&self, standby: &Standby, repository: &Repository) -> Result<Applied> {
