@@ -114,25 +114,30 @@ pub(super) fn check_rights(
     }
     for nic in &needs.nics {
         if let NicLink::Network(name) = &nic.link
-            && state
-                .networks
-                .get(name)
-                .ok_or_else(|| Refused::NoNetwork(name.clone()))?
-                .subnet()
-                .is_none()
-            && !state.access.operators.networks.contains(name)
             && !before.is_some_and(|vm| {
                 (vm.nics.iter())
                     .any(|had| had.network() == Some(name) && had.filter.addresses == nic.filter.addresses)
             })
         {
-            return Err(forbidden(format!(
-                "the network {name} is bridged, so only an admin may add a VM to it or change `addresses`: an admin opens it \
-                 to operators with `unibody cluster operators --networks {name}`"
-            )));
+            check_open_to_operators(state, name)?;
         }
     }
     Ok(())
+}
+
+/// Refuses a network to which only an admin may add a VM.
+pub(super) fn check_open_to_operators(state: &Control, name: &str) -> Result<(), Failure> {
+    let network = state
+        .networks
+        .get(name)
+        .ok_or_else(|| Refused::NoNetwork(name.into()))?;
+    match network.subnet().is_some() || state.access.operators.networks.iter().any(|open| open == name) {
+        true => Ok(()),
+        false => Err(forbidden(format!(
+            "the network {name} is bridged, so only an admin may add a VM to it or change `addresses`: an admin opens it \
+             to operators with `unibody cluster operators --networks {name}`"
+        ))),
+    }
 }
 
 /// The definition that a request may replace.

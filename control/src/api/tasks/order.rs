@@ -185,7 +185,13 @@ pub(super) fn new(
                 .iter()
                 .try_for_each(|location| state.backups.repository(location).map(drop))?;
         }
-        Work::ImportVm(new) => new.choices.new_macs |= who.role < Role::Admin,
+        Work::ImportVm(new) if who.role < Role::Admin => {
+            new.choices.new_macs = true;
+            // A download shows its description only when it is complete.
+            (new.choices.networks.values())
+                .filter(|name| state.networks.contains_key(*name))
+                .try_for_each(|name| vms::check_open_to_operators(state, name))?;
+        }
         Work::EachVm(each) => each.vms.iter().try_for_each(|name| state.vm(name).map(drop))?,
         Work::ScheduledBackup(_) => return Err(conflict("only schedules submit this task: use `backup`")),
         Work::Standby(work) => {
@@ -202,6 +208,7 @@ pub(super) fn new(
             state.check_serves(node)?;
         }
         Work::Import(_)
+        | Work::ImportVm(_)
         | Work::CloneVm(_)
         | Work::DeleteVm(_)
         | Work::ConnectRepository(_)

@@ -215,6 +215,20 @@ fn an_operator_reaches_no_node_no_closed_network_and_no_backup() {
         ),
         403
     );
+    let import = |network: &str| {
+        let (from, networks) = (
+            json!({ "upload": { "file": "a.ova", "size": 1 } }),
+            json!({ "*": network }),
+        );
+        ask(
+            "PUT /v1/tasks/i",
+            json!({ "import-vm": { "from": from, "choices": { "networks": networks } } }),
+        )
+    };
+    assert_eq!(
+        ["lan", "none"].map(|network| import(network) == 403),
+        [true, false]
+    );
     let bound = "m 1 net=lan address=192.0.2.5";
     node.done("PUT", "/v1/vms/m", &json!({ "definition": bound }));
     assert_eq!(
