@@ -384,13 +384,17 @@ pub(super) async fn mark_restore(
         volumes,
     }): JsonBody<RestoreStep>,
 ) -> Done {
-    let command = snapshot.map_or(VmCommand::EndRestore(generation), |snapshot| {
-        VmCommand::BeginRestore {
+    let command = match snapshot {
+        Some(snapshot) => VmCommand::BeginRestore {
             snapshot,
             generation,
             volumes,
-        }
-    });
+        },
+        None => VmCommand::EndRestore {
+            generation,
+            time: crate::clock::now(),
+        },
+    };
     api.propose_no_content(Command::Vm(name, command)).await
 }
 

@@ -33,7 +33,7 @@ pub const BASES_MAX: usize = 8;
 /// The name of the snapshot of what a restore has left.
 pub const BEFORE_RESTORE: &str = "before-restore";
 /// How long that snapshot is kept, seconds.
-const BEFORE_RESTORE_SECONDS: u64 = 7 * 24 * 3600;
+pub(super) const BEFORE_RESTORE_SECONDS: u64 = 7 * 24 * 3600;
 /// The name of the snapshot of an image.
 pub const IMAGE_SNAPSHOT: &str = "image";
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Applied, DefinitionDigest, FORMAT_WITH_GUESTS, Named, Refused, State, Vm, is_name};
+use crate::snapshots::BEFORE_RESTORE_SECONDS;
+use crate::{Applied, DefinitionDigest, FORMAT_WITH_GUESTS, Keep, Named, Refused, State, Vm, is_name};
 
 /// What the state knows of the keys `tags` and `protected` of a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,8 +43,13 @@ pub enum VmCommand {
         /// The volumes that will be written.
         volumes: Vec<String>,
     },
-    /// The restore that has given it this generation is complete.
-    EndRestore(u64),
+    /// A restore is complete. The time for which its snapshot is kept begins now.
+    EndRestore {
+        /// The generation that the restore has given it.
+        generation: u64,
+        /// The present time, seconds since 1970.
+        time: u64,
+    },
 }
 
 impl State {
@@ -70,12 +76,32 @@ impl State {
                 vm.restoring = Some(snapshot.clone());
                 vm.generation = *generation;
             }
-            VmCommand::EndRestore(generation) if *generation != self.vm(name)?.generation => {
+            VmCommand::EndRestore { generation, .. } if *generation != self.vm(name)?.generation => {
                 return Err(Refused::overtaken(name));
             }
-            VmCommand::EndRestore(_) => self.vm_mut(name)?.restoring = None,
+            VmCommand::EndRestore { time, .. } => self.end_restore(name, *time)?,
         }
         Ok(Applied::Done)
+    }
+
+    fn end_restore(&mut self, name: &str, time: u64) -> Result<(), Refused> {
+        let vm = self.vm_mut(name)?;
+        let (Some(undo), volumes) = (vm.restoring.take(), vm.spec.volumes.clone()) else {
+            return Ok(());
+        };
+        for name in volumes {
+            let Ok(volume) = self.volume_mut(&name) else {
+                continue;
+            };
+            for retained in &mut Arc::make_mut(&mut volume.past).retained {
+                if retained.name.as_ref() == Some(&undo)
+                    && let Keep::Until(until) = &mut retained.keep
+                {
+                    *until = time.saturating_add(BEFORE_RESTORE_SECONDS).max(*until);
+                }
+            }
+        }
+        Ok(())
     }
 
     fn rename_vm(

@@ -44,22 +44,22 @@ fn scheduled_name(period: Period, time: u64) -> String {
     time.format(form).to_string()
 }
 
-/// The snapshot of a volume that has to go next.
+/// The snapshot of a volume that has to go next. That is never `undo`.
 fn to_delete<'a>(
     volume: &'a Volume,
+    undo: Option<&str>,
     fills: &[(Disk, u64)],
     now: u64,
 ) -> Option<(&'a str, Option<(Disk, u64)>)> {
     let past = &volume.past;
-    if let Some((name, _)) = past
-        .snapshots()
-        .find(|(_, retained)| matches!(retained.keep, Keep::Until(until) if until <= now))
+    let deletable = || past.snapshots().filter(move |(name, _)| Some(*name) != undo);
+    if let Some((name, _)) =
+        deletable().find(|(_, retained)| matches!(retained.keep, Keep::Until(until) if until <= now))
     {
         return Some((name, None));
     }
     for (period, count) in past.schedule.periods() {
-        let mut scheduled = past
-            .snapshots()
+        let mut scheduled = deletable()
             .rev()
             .filter(|(_, retained)| retained.keep == Keep::Scheduled(period));
         // The snapshots of a period that was switched off stay.
@@ -68,8 +68,7 @@ fn to_delete<'a>(
         }
     }
     // A version with clones would free nothing.
-    let expiring = past
-        .snapshots()
+    let expiring = deletable()
         .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0)
         .filter(|(name, retained)| {
             !name.starts_with(BACKUP_PREFIX) || now.abs_diff(retained.time) >= BACKUP_GRACE_SECONDS
@@ -97,9 +96,7 @@ fn due(state: &State, fills: &[(Disk, u64)], now: u64) -> Vec<Chore> {
         if volume.past.until.is_some_and(|until| until <= now) && state.vm_using(name).is_none() {
             chores.push(Chore::DeleteVolume(named()));
         }
-        if let Some((snapshot, why)) = to_delete(volume, fills, now)
-            && state.undo_snapshot(name) != Some(snapshot)
-        {
+        if let Some((snapshot, why)) = to_delete(volume, state.undo_snapshot(name), fills, now) {
             chores.insert(0, Chore::Delete(named(), snapshot.to_owned(), why));
         }
         for (period, _) in volume
@@ -318,6 +315,16 @@ mod tests {
     }
 
     #[test]
+    fn the_way_back_from_a_restore_neither_expires_nor_holds_up_other_snapshots() {
+        let mut fixture = Fixture::new();
+        for (name, until) in [("undo", 10), ("later", 20)] {
+            fixture.take_for("v", name, Keep::Until(until)).unwrap();
+        }
+        let next = |now| to_delete(&fixture.state.volumes["v"], Some("undo"), &[], now);
+        assert_eq!([next(15), next(20)], [None, Some(("later", None))]);
+    }
+
+    #[test]
     fn a_disk_that_fills_up_costs_expiring_snapshots_one_by_one_and_never_others() {
         let mut fixture = Fixture::new();
         fixture.take("v", "mine").unwrap();
@@ -336,7 +343,7 @@ mod tests {
         fixture.sweep("v");
         assert_eq!(work(&mut fixture, CRITICAL, 50), ["mine", "b", "c"]);
         let fills = [(Disk(DiskUuid(1)), FULL)];
-        let next = to_delete(&fixture.state.volumes["v"], &fills, 50);
+        let next = to_delete(&fixture.state.volumes["v"], None, &fills, 50);
         assert_eq!(next.unwrap().0, "c", "a full disk does not wait for the sweep");
         assert_eq!(work(&mut fixture, FULL, 50), ["mine"]);
     }

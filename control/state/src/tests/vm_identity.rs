@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::fixtures::{DISK, Fixture, create_volume, define_vm, run_vm};
-use crate::{Command, DefinitionDigest, VmCommand, VmLabels, VmOptions};
+use crate::{Command, DefinitionDigest, Keep, VmCommand, VmLabels, VmOptions};
 
 fn with_vm(protected: bool) -> Fixture {
     let (mut fixture, labels) = (
@@ -95,7 +95,7 @@ fn a_protected_vm_is_neither_deleted_nor_overwritten() {
 fn a_partly_restored_vm_keeps_its_way_back_and_does_not_start() {
     for goes_back in [false, true] {
         let (mut fixture, start) = (with_vm(false), run_vm("a", true, None));
-        let end = |generation| Command::Vm("a".into(), VmCommand::EndRestore(generation));
+        let end = |generation| Command::Vm("a".into(), VmCommand::EndRestore { generation, time: 0 });
         fixture.take("v", "undo").unwrap();
         fixture
             .run(&begin("undo", 5))
@@ -112,6 +112,23 @@ fn a_partly_restored_vm_keeps_its_way_back_and_does_not_start() {
         }
         fixture.run(&start).unwrap();
     }
+}
+
+#[test]
+fn the_way_back_is_kept_for_seven_days_from_the_end_of_a_restore() {
+    const DAY: u64 = 24 * 3600;
+    let mut fixture = with_vm(false);
+    for name in ["other", "undo"] {
+        fixture.take_for("v", name, Keep::Until(7 * DAY)).unwrap();
+    }
+    fixture.run(&begin("undo", 5)).unwrap();
+    let end = VmCommand::EndRestore {
+        generation: 5,
+        time: 8 * DAY,
+    };
+    fixture.run(&Command::Vm("a".into(), end)).unwrap();
+    let keep = |name| fixture.state.volumes["v"].past.snapshot(name).unwrap().keep;
+    assert_eq!(["other", "undo"].map(keep), [7 * DAY, 15 * DAY].map(Keep::Until));
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn commands() -> Vec<Command> {
     let more = [
         json!({ "vm": ["a", { "rename": { "to": "c", "of": DefinitionDigest::of("{}"), "definition": "{ }" } }] }),
         json!({ "vm": ["b", { "begin-restore": { "snapshot": "s", "generation": 4, "volumes": ["b"] } }] }),
-        json!({ "vm": ["b", { "end-restore": 4 }] }),
+        json!({ "vm": ["b", { "end-restore": { "generation": 4, "time": 9 } }] }),
         json!({ "vm": ["b", { "begin-restore": { "snapshot": "t", "generation": 5, "volumes": ["b"] } }] }),
         json!({ "alerts": { "set": ["m", mail("tls", "unverified")] } }),
         json!({ "alerts": { "set": ["n", mail("certificate", "PEM")] } }),
