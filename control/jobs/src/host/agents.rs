@@ -16,8 +16,10 @@ use super::node::{Node, lock};
 
 /// Pause between two questions for addresses.
 const INTERVAL: Duration = Duration::from_secs(20);
-/// How long a snapshot or a move waits for another use of the agent.
+/// How long a stop or a move waits for another use of the agent.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// A snapshot waits as long as the freeze of another one may take: two schedules often fall on the same minute.
+const FREEZE_TURN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Addresses by MAC.
 type Addresses = BTreeMap<String, Vec<String>>;
@@ -138,7 +140,7 @@ impl Agents {
 
     /// Freezes a guest that runs an agent, until the result is dropped. A failure becomes an event.
     pub(super) fn freeze(self: &Arc<Self>, vm: &str) -> Option<Turn> {
-        let mut turn = self.turn(vm, TURN_TIMEOUT);
+        let mut turn = self.turn(vm, FREEZE_TURN_TIMEOUT);
         if let Err(why) = turn
             .as_mut()
             .map_or_else(|| Err(io::Error::other("the agent is busy")), Turn::freeze)
@@ -195,5 +197,34 @@ impl Agents {
     /// Forgets all VMs but these, which are sorted.
     pub(super) fn retain(&self, running: &[String]) {
         lock(&self.vms).retain(|vm, known| known.is_busy || running.binary_search(vm).is_ok());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_vmm_adapter::RuntimeRoot;
+
+    use super::*;
+
+    #[test]
+    fn a_guest_counts_as_frozen_until_its_agent_denies_it_and_is_not_frozen_while_it_moves() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("a")).unwrap();
+        let node = Arc::new(Node {
+            root: RuntimeRoot::new(dir.path()),
+            volumes: Default::default(),
+            events: Mutex::default(),
+        });
+        let agents = Agents::new(Arc::clone(&node));
+        assert!(agents.keep_thawed("a").is_some());
+
+        std::fs::write(node.move_note("a"), "").unwrap();
+        drop(agents.freeze("a"));
+        assert!(lock(&node.events)[0].1.ends_with("it is being migrated"));
+
+        // An earlier process of the node has frozen it, and no agent answers now.
+        std::fs::write(agents.note("a"), "").unwrap();
+        assert!(agents.keep_thawed("a").is_none());
+        assert!(agents.note("a").exists() && agents.with("a", |known| known.error.is_some()));
     }
 }

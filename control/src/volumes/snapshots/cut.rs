@@ -1,6 +1,6 @@
 //! What the node that owns some volumes does for a snapshot or a restore: it cuts them, and commits the cuts.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use unibody_client::vm_host::Quiesced;
 use unibody_dataplane::ids::{Generation, Version, VolumeId, VolumeIndex};
@@ -14,6 +14,8 @@ const STABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// So often a cut is made if the VM's TPM or UEFI variables have changed since they were saved. A guest that never stops
 /// changing them must not prevent its backups.
 const ATTEMPTS: u32 = 5;
+/// No cut is repeated after this time. Each attempt freezes the guest again, and all must end within the timeout of the request.
+const PATIENCE: Duration = Duration::from_secs(10);
 /// The answer if another attempt may succeed in a moment.
 pub(crate) const NOT_SERVED: &str = "a volume is being attached or detached: try again";
 
@@ -46,20 +48,25 @@ impl Cutting {
         self.run_with(|| None, commit)
     }
 
-    fn cut(&self, quiesce: impl Fn() -> Option<Box<dyn Quiesced>>) -> Result<Vec<Version>, String> {
-        let mut attempts = 0;
+    fn cut(
+        &self,
+        quiesce: impl Fn() -> Option<Box<dyn Quiesced>>,
+        patience: Duration,
+    ) -> Result<Vec<Version>, String> {
+        let (mut attempts, start) = (0, Instant::now());
         loop {
             attempts += 1;
             let (guest, mut has_changed) = (quiesce(), false);
+            let is_last = attempts == ATTEMPTS || start.elapsed() >= patience;
             let cut = self.cutter.cut_and(STABLE_TIMEOUT, || {
-                has_changed = guest.is_some_and(|guest| guest.has_changed(attempts == ATTEMPTS))
+                has_changed = guest.is_some_and(|guest| guest.has_changed(is_last))
             });
             let (versions, pause) = cut.map_err(|error| match error {
                 CutError::NotServed => NOT_SERVED.to_owned(),
                 CutError::NotStable => format!("the current state cannot be kept, because {error}"),
             })?;
             tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
-            if !has_changed || attempts == ATTEMPTS {
+            if !has_changed || is_last {
                 return Ok(versions);
             }
             self.cutter.withdraw(&versions);
@@ -73,7 +80,7 @@ impl Cutting {
         commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
     ) -> Result<(), String> {
         let versions = match self.purpose.needs_cut() {
-            true => self.cut(quiesce)?,
+            true => self.cut(quiesce, PATIENCE)?,
             false => self
                 .volumes
                 .iter()
@@ -97,5 +104,39 @@ impl Cutting {
                 refused => refused.to_string(),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use unibody_state::Keep;
+
+    use super::*;
+
+    /// A guest that always changes its TPM. It reports whether each attempt was the last.
+    struct Restless(Sender<bool>);
+
+    impl Quiesced for Restless {
+        fn has_changed(&self, is_last: bool) -> bool {
+            self.0.send(is_last).is_ok()
+        }
+    }
+
+    #[test]
+    fn a_guest_that_keeps_changing_its_tpm_is_frozen_five_times_or_until_the_time_is_up() {
+        let (name, keep) = ("s".into(), Keep::Forever);
+        let (plane, _events) = Plane::start(&[]).unwrap();
+        let cutting = Cutting::new(&plane, Vec::new(), Purpose::Take { name, keep });
+        let attempts = |patience| {
+            let (sender, reports) = channel();
+            cutting
+                .cut(|| Some(Box::new(Restless(sender.clone()))), patience)
+                .unwrap();
+            Vec::from_iter(reports.try_iter())
+        };
+        assert_eq!(attempts(Duration::MAX), [false, false, false, false, true]);
+        assert_eq!(attempts(Duration::ZERO), [true]);
     }
 }
