@@ -69,7 +69,7 @@ pub struct FileListing {
     pub files: Vec<GuestFile>,
     /// The number of further files, which are not listed.
     pub more: u64,
-    /// What could not be mounted.
+    /// What could not be mounted, and whether the snapshot is doubtful.
     pub warnings: Vec<String>,
 }
 

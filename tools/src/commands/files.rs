@@ -10,7 +10,7 @@ use unibody_client::guest_files::{FileListing, FileRequest, FileSource, GuestFil
 use unibody_client::text::size;
 use unibody_client::{Client, Target};
 use unibody_jobs::backup::Access;
-use unibody_jobs::guest_files::with_files;
+use unibody_jobs::guest_files::{doubt, with_files};
 use unibody_jobs::local_time;
 
 use crate::output::{self, Out};
@@ -71,6 +71,10 @@ impl FilesArgs {
 
     /// Has a node read them.
     pub(super) fn through(&self, client: &Client, source: &FileSource, out: Out) -> Result<()> {
+        // A listing brings this warning with it.
+        if self.output.is_some() {
+            output::warn(doubt(source, &client.into())?.as_slice());
+        }
         self.run(out, |request, to| {
             std::io::copy(&mut client.guest_file(source, request)?, to)
                 .map(drop)

@@ -25,6 +25,9 @@ fn files_come_from_ext4_xfs_btrfs_and_ntfs_also_on_lvm() {
             "!head -c 1234567 /dev/urandom >{kind}\nmkfs {kind} {device}\nmount {device} /\nmkdir /d\nupload {kind} \"/d/{NAME}\"\ntouch /d/empty\numount /\n"
         );
     }
+    // This makes ext4 the root of a Linux. Its btrfs is there, and its home is on a disk that the backup lacks.
+    script += "mount /dev/vg/one /\nmkdir /bin\nmkdir /etc\nmkdir /home\nmkdir /srv\n\
+        write /etc/fstab \"/dev/sda2 /srv btrfs defaults 0 0\\nUUID=1234 /home ext4 defaults 0 0\\n\"\n";
     std::fs::write(cluster.str("script"), script).unwrap();
     cluster.shell("LIBGUESTFS_CACHEDIR=. LIBGUESTFS_BACKEND_SETTINGS=force_tcg guestfish -f script");
     cluster.run(1, &["volume", "create", "v", "--from", &cluster.str("disk.raw")]);
@@ -45,13 +48,20 @@ fn files_come_from_ext4_xfs_btrfs_and_ntfs_also_on_lvm() {
             .env("UNIBODY_TOKEN", tokens[who].trim());
         command
     };
-    for (who, path, why) in [(1, "/d", "operator"), (0, "/absent", "is not found")] {
+    for (who, path, why) in [
+        (1, "/d", "operator"),
+        (0, "/absent", "is not found"),
+        (0, "/home", "would be incomplete"),
+        (0, "/", "would be incomplete"),
+    ] {
         let output = files(who, &[path, "-o", "nothing"]).output().unwrap();
         assert!(
             String::from_utf8_lossy(&output.stderr).contains(why),
             "{output:?}"
         );
     }
+    stdout(&mut files(0, &["/srv", "-o", "srv.tar"]));
+    cluster.shell("tar xOf srv.tar | cmp - btrfs");
     for (kind, device) in SYSTEMS {
         let run = |arguments: &[&str]| stdout(files(0, arguments).args(["--file-system", device]));
         let listing: serde_json::Value = serde_json::from_str(&run(&["/d", "--json"])).unwrap();

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use unibody_client::guest_files::{FileListing, FileRequest, GuestFile, GuestFileSystem};
 
 use super::fish::{Fish, LINE_BYTES_MAX};
+use super::gaps::{self, Gap};
 
 /// Most files of one listing.
 const LISTED_MAX: usize = 20_000;
@@ -19,7 +20,9 @@ pub struct Browser<'a> {
     /// Those with an operating system.
     roots: Vec<String>,
     /// The one at the root, and what could not be mounted below it.
-    mounted: Option<(String, Vec<String>)>,
+    mounted: Option<(String, Vec<Gap>)>,
+    /// It is added to each listing.
+    pub(crate) warning: Option<String>,
 }
 
 fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -73,6 +76,7 @@ impl<'a> Browser<'a> {
             file_systems,
             roots: roots.lines().map(str::to_owned).collect(),
             mounted: None,
+            warning: None,
         })
     }
 
@@ -81,7 +85,7 @@ impl<'a> Browser<'a> {
         self.fish.is_broken
     }
 
-    fn mount(&mut self, asked: Option<&String>) -> Result<(String, Vec<String>)> {
+    fn mount(&mut self, asked: Option<&String>) -> Result<(String, Vec<Gap>)> {
         let devices = Vec::from_iter(self.file_systems.iter().map(|one| &one.device));
         let device = asked.or(self.roots.first()).unwrap_or(devices[0]).clone();
         ensure!(
@@ -94,39 +98,45 @@ impl<'a> Browser<'a> {
         self.mounted = None;
         self.fish.text(&["umount-all"])?;
         self.fish.text(&["mount-ro", &device, "/"])?;
-        let table = self
-            .roots
-            .contains(&device)
-            .then(|| self.fish.text(&["inspect-get-mountpoints", &device]))
-            .transpose()?
-            .unwrap_or_default();
-        let (mut below, mut warnings) = (
-            Vec::from_iter(pairs(&table).filter(|(path, _)| *path != "/")),
-            Vec::new(),
-        );
+        let gaps = match self.roots.contains(&device) {
+            true => self.mount_below(&device)?,
+            false => Vec::new(),
+        };
+        Ok(self.mounted.insert((device, gaps)).clone())
+    }
+
+    /// Mounts the other file systems of an operating system.
+    fn mount_below(&mut self, root: &str) -> Result<Vec<Gap>> {
+        let table = self.fish.text(&["inspect-get-mountpoints", root])?;
+        let mut below = Vec::from_iter(pairs(&table).filter(|(path, _)| *path != "/"));
         below.sort_unstable();
+        // Windows has none.
+        let fstab = self.fish.text(&["cat", "/etc/fstab"]).unwrap_or_default();
+        let mut gaps = gaps::not_found(&fstab, &Vec::from_iter(below.iter().map(|(path, _)| *path)));
         for (path, other) in below {
-            let mounted = self.fish.text(&["mount-ro", other, path]);
-            warnings.extend(mounted.err().map(|why| format!("{path:?} is not mounted: {why}")));
+            if let Err(why) = self.fish.text(&["mount-ro", other, path]) {
+                let (path, why) = (path.into(), why.to_string());
+                gaps.push(Gap { path, why });
+            }
         }
-        Ok(self.mounted.insert((device, warnings)).clone())
+        Ok(gaps)
     }
 
     /// A listing names all file systems, so a damaged one must not hide the others.
-    fn mount_any(&mut self) -> Result<(String, Vec<String>)> {
+    fn mount_any(&mut self, warnings: &mut Vec<String>) -> Result<(String, Vec<Gap>)> {
         self.mount(None).or_else(|why| {
             let other = self
                 .file_systems
                 .clone()
                 .iter()
                 .find_map(|one| self.mount(Some(&one.device)).ok());
-            let Some((device, mut warnings)) = other else {
+            let Some((device, gaps)) = other else {
                 return Err(why);
             };
             warnings.push(format!(
                 "this is {device:?}, because the first file system can not be mounted: {why}"
             ));
-            Ok((device, warnings))
+            Ok((device, gaps))
         })
     }
 
@@ -185,13 +195,18 @@ impl<'a> Browser<'a> {
 
     /// Writes a listing as JSON, the content of a file, or a directory as a tar archive.
     pub fn answer(&mut self, request: &FileRequest, to: &mut dyn Write) -> Result<()> {
-        let (file_system, warnings) = match &request.file_system {
-            None if !request.wants_content => self.mount_any()?,
+        let mut warnings = Vec::from_iter(self.warning.clone());
+        let (file_system, gaps) = match &request.file_system {
+            None if !request.wants_content => self.mount_any(&mut warnings)?,
             asked => self.mount(asked.as_ref())?,
         };
         let path = self
             .resolve(&file_system, &request.path)
             .with_context(|| format!("{:?} is not found in {file_system:?}", request.path))?;
+        if request.wants_content {
+            gaps::check_download(&gaps, &path)?;
+        }
+        warnings.extend(gaps.iter().map(Gap::to_string));
         let found = file(
             path.rsplit('/').next().unwrap_or_default().as_bytes(),
             &self.fish.text(&["statns", &path])?,

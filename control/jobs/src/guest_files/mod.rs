@@ -3,10 +3,11 @@
 //! libguestfs mounts the file systems in a small VM, so this machine's kernel never parses them. It runs confined, and gets the
 //! disks read-only by NBD.
 //!
-//! * `fish`: runs commands in `guestfish`; `browser`: mounts, lists and reads with these
+//! * `fish`: runs commands in `guestfish`; `browser`: mounts, lists and reads with these; `gaps`: what cannot be mounted
 
 mod browser;
 mod fish;
+mod gaps;
 
 use std::os::unix::net::UnixListener;
 use std::sync::OnceLock;
@@ -21,7 +22,7 @@ use unibody_client::snapshots::Kind;
 use crate::backup::reader::BackupReader;
 use crate::backup::{Access, is_vm};
 use crate::caller::Caller;
-use crate::snapshot_reader::Reader;
+use crate::snapshot_reader::{self, Reader};
 use crate::{host, image, nbd};
 
 /// The size of a disk, and what reads it into a buffer of zeros.
@@ -57,6 +58,15 @@ fn open_snapshot<'a>(
         .iter()
         .map(|disk| Reader::open(target, disk, at, caller))
         .collect()
+}
+
+/// The warning for a snapshot that is doubtful. [`with_files`] gives it to its caller.
+pub fn doubt(source: &FileSource, target: &Target) -> Result<Option<String>> {
+    let kind = if source.volume { Kind::Volume } else { Kind::Any };
+    match source.repository {
+        Some(_) => Ok(None),
+        None => snapshot_reader::doubt(target, kind, &source.name, &source.at),
+    }
 }
 
 fn disk_of(snapshot: &Reader<'_>) -> Result<Disk<'static>> {

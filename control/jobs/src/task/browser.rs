@@ -10,7 +10,7 @@ use unibody_client::tasks::runner::{Assignment, FRAME_DATA, FRAME_END};
 use unibody_client::{Client, Target};
 
 use crate::caller::Caller;
-use crate::guest_files::with_files;
+use crate::guest_files::{doubt, with_files};
 
 fn frame(kind: u8, content: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
@@ -65,6 +65,7 @@ pub fn browse() -> Result<()> {
         &target,
         &caller,
         |files| {
+            files.warning = doubt(&source, &target)?;
             for line in lines {
                 match files.answer(&serde_json::from_str(&line)?, &mut Frames) {
                     Err(error) if files.is_broken() => return Err(error),
