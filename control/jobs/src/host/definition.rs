@@ -172,6 +172,16 @@ impl Definition {
                 spec.cdroms.pop_if(|_| !keeps_all);
                 spec.cdroms.push(volume.clone());
             }
+            VmChange::Rename(_)
+                if spec.boot.uefi
+                    && spec.boot.variables.is_none()
+                    && self.vmm != Some(VmmKind::CloudHypervisor) =>
+            {
+                return Err(format!(
+                    "VM {0} would lose its UEFI variables, which its node keeps under its name: name a new volume of 4M in `boot.variables` with `unibody vm edit {0}`, and start it once",
+                    spec.name
+                ));
+            }
             VmChange::Rename(name) => {
                 // The guest keeps its host name.
                 if let Some(cloud_init) = &mut spec.cloud_init {

@@ -200,6 +200,25 @@ fn a_definition_keeps_what_is_changed_about_a_vm() {
 }
 
 #[test]
+fn a_vm_is_not_renamed_away_from_its_uefi_variables() {
+    let rename = |boot: &str| {
+        let (_, definition) = host()
+            .check(&TEXT.replace("kernel = \"/boot/vmlinuz\"", boot))
+            .unwrap();
+        host().amend(&definition, &VmChange::Rename("shop".into()))
+    };
+    assert!(
+        rename("uefi = true")
+            .unwrap_err()
+            .contains("would lose its UEFI variables")
+    );
+    assert_eq!(
+        rename("uefi = true\nvariables = \"web1.uefi\"").unwrap().0.name,
+        "shop"
+    );
+}
+
+#[test]
 fn a_volume_that_is_added_has_as_many_queues_as_the_others() {
     let queues_of = |text: &str, asked| {
         let (_, definition) = host().check(text).unwrap();
