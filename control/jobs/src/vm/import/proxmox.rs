@@ -31,6 +31,16 @@ fn file_of(drive: &str) -> &str {
     option(drive, "volume").unwrap_or(main_option(drive, "file"))
 }
 
+/// Whether it is the drive that Proxmox generates for cloud-init, such as `local:100/vm-100-cloudinit.qcow2`.
+fn is_cloud_init(file: &str) -> bool {
+    let name = file.rsplit([':', '/']).next().unwrap_or_default();
+    match Vec::from_iter(name.split('.').next().unwrap_or_default().split('-'))[..] {
+        ["cloudinit"] => name == "cloudinit",
+        ["vm", number, "cloudinit"] => number.parse::<u32>().is_ok(),
+        _ => false,
+    }
+}
+
 /// The kind and the number in a key such as `scsi10`.
 fn split(key: &str) -> (&str, Option<u32>) {
     let kind = key.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -125,7 +135,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
         let (file, is_cdrom) = (file_of(value), option(value, "media") == Some("cdrom"));
         match split(key) {
             ("net", Some(_)) => add_nic(&mut vm, key, value),
-            (bus, Some(_)) if BUSES.contains(&bus) && !is_cdrom && !file.contains("cloudinit") => {
+            (bus, Some(_)) if BUSES.contains(&bus) && !is_cdrom && !is_cloud_init(file) => {
                 vm.disks.push(Disk {
                     key: key.into(),
                     file: Some(file.into()),

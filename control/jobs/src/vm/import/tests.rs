@@ -127,6 +127,21 @@ fn a_damaged_description_is_refused_with_its_cause() {
 }
 
 #[test]
+fn only_the_generated_cloud_init_drive_of_proxmox_is_no_disk() {
+    for (file, is_disk) in [
+        ("local:100/vm-100-cloudinit.qcow2", false),
+        ("local-lvm:vm-100-cloudinit", false),
+        ("local-lvm:cloudinit", false),
+        ("local:100/ubuntu-cloudinit.qcow2", true),
+        ("nfs-cloudinit:100/vm-100-disk-0.qcow2", true),
+    ] {
+        let text = text(FILES[3]).replace("local-lvm:vm-100-disk-0", file);
+        let (vm, ..) = read(FILES[3], text.as_bytes()).unwrap();
+        assert_eq!(vm.disks.len(), 1 + usize::from(is_disk), "{file}");
+    }
+}
+
+#[test]
 fn the_file_of_a_disk_that_is_left_out_is_not_taken_for_another() {
     let dir = tempfile::tempdir().unwrap();
     for name in [
