@@ -135,6 +135,14 @@ impl<'a> Source<'a> {
             ));
         }
         let handles = available(context, needs.volumes.clone())?;
+        // After a restart of the node, the VMM takes a moment to connect again.
+        let is_awaited = |(handle, _): &(Handle, u32)| {
+            disks.contains(&handle.config().name) && !handle.connected() && !handle.has_failed()
+        };
+        poll(|waited| {
+            let gives_up = waited > CONNECT_TIMEOUT || part.cancelled.load(Ordering::Relaxed);
+            Ok((gives_up || !handles.iter().any(is_awaited)).then_some(()))
+        })?;
         // The target would refuse the queues only after the switch.
         if view.state.format < FORMAT_WITH_FILTERS && handles.iter().any(|(handle, _)| handle.needs_annex()) {
             return Err(NEEDS_UPGRADE.into());
