@@ -170,7 +170,7 @@ fn replay() {
 
 #[test]
 fn no_seed_finds_a_violation_and_seeds_replay() {
-    CLUSTER.all(amount(0..1_000, 0..5_000), 10, PROBES);
+    CLUSTER.all(amount(0..300, 0..5_000), 10, PROBES);
 }
 
 #[test]

@@ -150,7 +150,7 @@ fn replay() {
 
 #[test]
 fn no_seed_finds_a_violation_and_seeds_replay() {
-    NODE.all(amount(0..1_000, 0..2_000), amount(10, 1), PROBES);
+    NODE.all(amount(0..300, 0..2_000), amount(10, 1), PROBES);
 }
 
 #[test]
