@@ -56,8 +56,8 @@ const NOT_BASIC: &[&str] = &[
     "unibody-vmm-adapter jail::",
 ];
 
-/// The tests that run a range of seeds, which is shorter in the first tier.
-const RANGES: &str = "(binary_id(=unibody-tests::sim) & test(/(::seeds|seeds_replay)$/))";
+/// The tests whose range of seeds is much shorter in the first tier.
+const RANGES: &str = "(binary_id(=unibody-tests::sim) & test(/seeds_replay$/))";
 
 /// The slowest tests. Each capability keeps a quicker one in [`Tier::Ci`].
 const FULL_ONLY: &[&str] = &[
