@@ -129,7 +129,7 @@ fn run_phases(tier: Tier, environment: &Environment) -> Result<()> {
     };
     let phases = tiers::phases(std::thread::available_parallelism()?.get());
     let outcomes = match tier {
-        // Both the seeds and the guests take long in this tier, and nodes and guests leave cores idle.
+        // Both the seeds and the guests take long in this tier, and the guests leave cores idle.
         Tier::Full => std::thread::scope(|scope| {
             let [computing, nodes, guests] = &phases;
             let computing = scope.spawn(|| run_phase(computing, "idle"));

@@ -59,7 +59,7 @@ const NOT_BASIC: &[&str] = &[
 /// The tests whose range of seeds is much shorter in the first tier.
 const RANGES: &str = "(binary_id(=unibody-tests::sim) & test(/seeds_replay$/))";
 
-/// The slowest tests. Each capability keeps a quicker one in [`Tier::Ci`].
+/// The slowest tests, which CI has no time for.
 const FULL_ONLY: &[&str] = &[
     "unibody-benches::bench/",
     "unibody-dataplane store::tests::crash::crashes_and_closes_over_many_boots",

@@ -20,7 +20,8 @@ fn room(disk: &DiskStatus) -> Option<u64> {
 
 pub(super) struct Brake<F> {
     read_disks: F,
-    /// The disks that were critically full at the start. They do not hold the VM, or its snapshot would have been refused.
+    /// The disks that were critically full at the start. They hold the VM only if an unfinished restore is repeated:
+    /// otherwise its snapshot would have been refused.
     exempt: BTreeSet<String>,
     /// The bytes that may be written before the next reading, and the time of the last.
     allowed: (u64, Instant),
