@@ -20,16 +20,19 @@ fn room(disk: &DiskStatus) -> Option<u64> {
 
 pub(super) struct Brake<F> {
     read_disks: F,
-    /// The disks that were critically full at the start. They hold the VM only if an unfinished restore is repeated:
-    /// otherwise its snapshot would have been refused.
+    /// The full disks that are known not to hold the VM.
     exempt: BTreeSet<String>,
     /// The bytes that may be written before the next reading, and the time of the last.
     allowed: (u64, Instant),
 }
 
 impl<F: Fn() -> Result<Vec<DiskStatus>>> Brake<F> {
-    pub(super) fn new(read_disks: F) -> Result<Self> {
-        let full = read_disks()?.into_iter().filter(|disk| room(disk) == Some(0));
+    /// `takes_snapshot`: the restore begins with a snapshot, which is refused if a disk of the VM is critically full. A repeated
+    /// restore takes none.
+    pub(super) fn new(read_disks: F, takes_snapshot: bool) -> Result<Self> {
+        let full = read_disks()?
+            .into_iter()
+            .filter(|disk| takes_snapshot && room(disk) == Some(0));
         Ok(Brake {
             exempt: full.map(|disk| disk.uuid).collect(),
             allowed: (0, Instant::now()),
@@ -82,7 +85,9 @@ mod tests {
                 disk("ours", Some(free.get())),
             ])
         };
-        let mut brake = Brake::new(disks).unwrap();
+        let repeated = Brake::new(disks, false).unwrap().admit(7);
+        assert!(repeated.unwrap_err().to_string().contains("disk full"));
+        let mut brake = Brake::new(disks, true).unwrap();
         while brake.admit(7).is_ok() {
             free.set(free.get() - 7);
         }

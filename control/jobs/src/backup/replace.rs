@@ -143,7 +143,10 @@ pub(super) fn run(
     for (disk, size) in sizes {
         volumes.push((disk, overwrite::connect(target, disk, size)?));
     }
-    let mut brake = Brake::new(|| insist(|| Ok(target.disks_and_volumes()?.0)))?;
+    let mut brake = Brake::new(
+        || insist(|| Ok(target.disks_and_volumes()?.0)),
+        vm.restoring.is_none(),
+    )?;
     let generation = RandomState::new().hash_one(name);
     let snapshot = vm
         .restoring
