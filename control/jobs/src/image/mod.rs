@@ -22,6 +22,7 @@ mod quarantine;
 mod url;
 mod vmdk;
 mod whole;
+pub(crate) mod xml;
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -43,7 +44,6 @@ pub use format::Format;
 pub(crate) use input::Origin;
 use input::{Image, Stored};
 pub(crate) use outgoing::open_outgoing;
-pub(crate) use ova::xml;
 pub(crate) use quarantine::Quarantine;
 use serde_json::Value;
 use unibody_dataplane::ids::BLOCK;

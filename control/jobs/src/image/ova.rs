@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::bytes::{Bytes, Cursor};
 use super::format::{Format, Place};
+use super::xml::{self, value};
 use super::{fill, manifest};
 use crate::caller::Caller;
 
@@ -18,12 +19,10 @@ use crate::caller::Caller;
 const FILES_MAX: usize = 10_000;
 /// Most bytes of all headers, descriptions and manifests together.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
+const TOO_LONG: &str = "its headers and descriptions are too long";
 /// A file of unknown kind that is no larger than this is no disk.
 const DISK_BYTES_MIN: u64 = 1 << 20;
 const CHUNK_DIGITS: usize = 9;
-/// Most tags of a description, and the stack that each may take.
-const TAGS_MAX: usize = 50_000;
-const STACK_BYTES_PER_TAG: usize = 24 << 10;
 
 /// A regular file of an archive.
 #[derive(Clone)]
@@ -65,7 +64,7 @@ struct Limited<'a>(io::Take<Cursor<'a>>);
 impl Read for Limited<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         match self.0.limit() {
-            0 => Err(io::Error::other("its headers and descriptions are too long")),
+            0 => Err(io::Error::other(TOO_LONG)),
             _ => self.0.read(to),
         }
     }
@@ -101,6 +100,8 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
         tar::Archive::new(Limited(Cursor(file, 0).take(TEXT_BYTES_MAX))),
         Contents::default(),
     );
+    // The holes of a sparse file are not read from the archive, so `Limited` does not count them.
+    let mut text_bytes = 0u64;
     for (number, entry) in archive.entries_with_seek()?.enumerate() {
         ensure!(number < FILES_MAX, "it has more than {FILES_MAX} files");
         // The library's message would show the bytes of the header.
@@ -132,8 +133,10 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
             _ => None,
         };
         if let Some(text) = text {
+            text_bytes = text_bytes.saturating_add(entry.size());
+            ensure!(text_bytes <= TEXT_BYTES_MAX, TOO_LONG);
             let mut bytes = Vec::new();
-            entry.by_ref().take(TEXT_BYTES_MAX).read_to_end(&mut bytes)?;
+            entry.read_to_end(&mut bytes)?;
             *text = manifest::decode(&bytes);
         }
         let place = Place { offset, size };
@@ -145,27 +148,6 @@ fn contents(file: &dyn Bytes) -> Result<Contents> {
         });
     }
     Ok(found)
-}
-
-/// Parses a description. The parser recurses into each element, so it gets a stack that is deep enough for any nesting.
-pub(crate) fn xml(text: &str) -> Result<roxmltree::Document<'_>> {
-    let tags = text.matches('<').count();
-    ensure!(tags <= TAGS_MAX, "its description has more than {TAGS_MAX} tags");
-    std::thread::scope(|scope| {
-        let parser = std::thread::Builder::new().stack_size((tags + 256) * STACK_BYTES_PER_TAG);
-        let parsed = parser
-            .spawn_scoped(scope, || {
-                roxmltree::Document::parse(text.trim_start().trim_end_matches('\0'))
-            })?
-            .join();
-        let parsed = parsed.ok().context("the parser of XML has failed")?;
-        parsed.map_err(|why| {
-            anyhow::anyhow!(
-                "its description is not valid XML: {:.200}",
-                why.to_string().replace(char::is_control, " ")
-            )
-        })
-    })
 }
 
 /// The name of the disk in a file that a description names.
@@ -180,13 +162,8 @@ pub(super) fn count_disks(description: &[u8]) -> usize {
 
 /// The disks that a description names. One that cannot be read names none.
 fn listed(description: &str) -> Vec<Listed> {
-    let Ok(document) = xml(description) else {
+    let Ok(document) = xml::parse(description) else {
         return Vec::new();
-    };
-    let value = |node: roxmltree::Node<'_, '_>, name: &str| {
-        let mut all = node.attributes();
-        all.find(|found| found.name() == name)
-            .map(|found| found.value().to_owned())
     };
     let elements = |name: &'static str| {
         document
@@ -196,7 +173,7 @@ fn listed(description: &str) -> Vec<Listed> {
     let files = elements("File").filter_map(|file| Some((value(file, "id")?, file)));
     let files: BTreeMap<_, _> = files.collect();
     let disk = |disk| {
-        let file = *files.get(&value(disk, "fileRef")?)?;
+        let file = *files.get(value(disk, "fileRef")?)?;
         let address = value(disk, "format").unwrap_or_default().to_ascii_lowercase();
         // A format is named by the address of its specification.
         let known = [
@@ -205,7 +182,7 @@ fn listed(description: &str) -> Vec<Listed> {
             ("wiki/byte", Format::Raw),
         ];
         Some(Listed {
-            name: disk_name(&value(file, "href")?),
+            name: disk_name(value(file, "href")?),
             format: known
                 .iter()
                 .find(|(word, _)| address.contains(word))
@@ -530,6 +507,23 @@ mod tests {
         assert!(of(&[("a.mf", "SHA1(b.vmdk)= 00"), ("a.vmdk", "a")]).contains("b.vmdk is missing"));
         let ovf = r#"<E><File id="a" href="a.vmdk"/><File id="c" href="c.iso"/><Disk fileRef="a"/><Disk fileRef="c"/></E>"#;
         assert_eq!(of(&[("a.ovf", ovf), ("a.vmdk", "a"), ("c.iso", &root)]), "a");
+    }
+
+    #[test]
+    fn the_holes_of_sparse_descriptions_count_as_text() {
+        let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
+        for name in ["a.ovf", "a.mf"] {
+            let (mut header, hole) = (tar::Header::new_gnu(), TEXT_BYTES_MAX / 2 + 512);
+            header.set_entry_type(tar::EntryType::GNUSparse);
+            header.set_size(0);
+            let gnu = header.as_gnu_mut().unwrap();
+            gnu.set_real_size(hole);
+            gnu.sparse[0].set_offset(hole);
+            gnu.sparse[0].set_length(0);
+            builder.append_data(&mut header, name, io::empty()).unwrap();
+        }
+        let error = found(&builder.into_inner().unwrap(), None);
+        assert!(error.contains(TOO_LONG), "{error}");
     }
 
     #[test]

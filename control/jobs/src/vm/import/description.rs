@@ -6,6 +6,8 @@ use unibody_vmm_adapter::spec::NicModel;
 
 /// Longest description, bytes.
 pub(super) const BYTES_MAX: usize = 16 << 20;
+/// The same for one of keys and values, which has no licence texts or icons.
+const LINES_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Description {
@@ -147,6 +149,17 @@ pub(super) fn shown(text: &str) -> String {
         .map(|c| if c.is_control() || c == '`' { ' ' } else { c })
         .take(160)
         .collect()
+}
+
+/// The lines of a description of keys and values that are not empty, with their numbers.
+pub(super) fn lines(text: &str) -> Result<impl Iterator<Item = (usize, &str)> + Clone> {
+    ensure!(
+        text.len() <= LINES_BYTES_MAX,
+        "it has more than {} MiB, so it is no description",
+        LINES_BYTES_MAX >> 20
+    );
+    let all = (1..).zip(text.lines().map(str::trim));
+    Ok(all.filter(|(_, line)| !line.is_empty()))
 }
 
 /// The text of a description. If that is not Unicode, its first line names its encoding.

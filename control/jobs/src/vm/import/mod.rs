@@ -175,12 +175,13 @@ impl ImportVm {
             return Ok(path.clone());
         }
         // Disks in other directories may all have the same name. The second name is that of `vma extract`.
+        let name = base_name(file);
         let namesake = vm
             .files
             .iter()
-            .find(|other| *other != file && base_name(other) == base_name(file));
+            .find(|other| *other != file && base_name(other) == name);
         let names = [
-            namesake.map_or(base_name(file), |_| file).to_owned(),
+            namesake.map_or(name, |_| file).to_owned(),
             format!("disk-drive-{}.raw", disk.key),
         ];
         let from = whole_path(Path::new(from))?;
@@ -193,7 +194,7 @@ impl ImportVm {
             .map(|path| path.to_string_lossy().into_owned())
             .with_context(|| {
                 let why = match namesake {
-                    Some(other) if base_name(file) != file => {
+                    Some(other) if name != file => {
                         format!("has the same name as {}", shown(other))
                     }
                     _ => "is not a file beside the description".into(),

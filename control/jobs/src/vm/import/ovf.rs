@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use roxmltree::Node;
 
 use super::description::{Description, Disk, has_new_smbios, hex, is_windows, number, shown};
-use crate::image::xml;
+use crate::image::xml::{self, content, value};
 
 /// Most items of hardware.
 const ITEMS_MAX: usize = 1000;
@@ -19,13 +19,7 @@ fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
 }
 
 fn text<'a>(node: Node<'a, 'a>, name: &str) -> Option<&'a str> {
-    Some(child(node, name)?.text()?.trim()).filter(|text| !text.is_empty())
-}
-
-fn value<'a>(node: Node<'a, 'a>, name: &str) -> Option<&'a str> {
-    node.attributes()
-        .find(|found| found.name() == name)
-        .map(|found| found.value())
+    content(child(node, name)?)
 }
 
 fn bytes(what: &str, count: Option<&str>, unit: &str) -> Result<u64> {
@@ -72,9 +66,9 @@ fn disk<'a>(root: Node<'a, 'a>, key: &str) -> Result<Disk> {
         None => {
             // An appliance may ask for the size at its deployment.
             let default = |size: &str| {
+                let key = size.trim_matches(['$', '{', '}']);
                 value(
-                    all(root, "Property")
-                        .find(|one| value(*one, "key") == Some(size.trim_matches(['$', '{', '}'])))?,
+                    all(root, "Property").find(|one| value(*one, "key") == Some(key))?,
                     "value",
                 )
             };
@@ -133,15 +127,14 @@ fn read_vmware<'a>(vm: &mut Description, system: Node<'a, 'a>, items: &[Node<'a,
         .into_iter()
         .filter_map(setting)
         .any(|set| set.eq_ignore_ascii_case("true"));
-    let version = all(system, "VirtualSystemType").find_map(|kind| kind.text()?.trim().rsplit('-').next());
+    let version = all(system, "VirtualSystemType").find_map(|kind| content(kind)?.rsplit('-').next());
     vm.set_raw_uuid(
         setting("uuid").unwrap_or_default(),
         has_new_smbios(version.unwrap_or_default()),
     );
     for section in all(system, "BootOrderSection").take(ITEMS_MAX) {
-        let item = items
-            .iter()
-            .find(|item| text(**item, "InstanceID") == value(section, "instanceId"));
+        let id = value(section, "instanceId");
+        let item = items.iter().find(|item| text(**item, "InstanceID") == id);
         vm.order.extend(match value(section, "type") {
             Some("disk") => item.map(|item| format!("disk:{}", disk_id(*item))),
             Some("cdrom") => Some("cdrom".into()),
@@ -209,7 +202,7 @@ fn read_virtualbox<'a>(vm: &mut Description, machine: Node<'a, 'a>, hardware: No
 }
 
 pub(super) fn parse(source: &str) -> Result<Description> {
-    let document = xml(source)?;
+    let document = xml::parse(source)?;
     let root = document.root_element();
     let is_system = |node: &Node<'_, '_>| {
         node.tag_name().name() == "VirtualSystem" || value(*node, "type") == Some("ovf:VirtualSystem_Type")
@@ -261,12 +254,13 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             "1" if subtype == "vmware.vmci" => {}
             "15" | "16" if disk_id(item).is_empty() => {}
             "15" | "16" => {
+                let id = disk_id(item);
                 let file = all(root, "File")
-                    .find(|file| value(*file, "id") == Some(disk_id(item)))
+                    .find(|file| value(*file, "id") == Some(id))
                     .and_then(|file| value(file, "href"));
                 vm.dropped.push(format!(
                     "the CD-ROM {} (unpack it with tar, add it as an image, and insert that)",
-                    file.unwrap_or(disk_id(item))
+                    file.unwrap_or(id)
                 ));
             }
             "5" | "6" | "10" | "20" | "24" => {}
@@ -277,11 +271,10 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             ),
         }
     }
-    let listed = disks.clone();
+    let parents = Vec::from_iter(disks.iter().map(|item| text(*item, "Parent")));
     disks.sort_by_cached_key(|item| {
-        let controller = listed
-            .iter()
-            .position(|first| text(*first, "Parent") == text(*item, "Parent"));
+        let parent = text(*item, "Parent");
+        let controller = parents.iter().position(|first| *first == parent);
         (
             controller,
             text(*item, "AddressOnParent").and_then(|unit| unit.parse::<u32>().ok()),

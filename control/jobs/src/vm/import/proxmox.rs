@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 
-use super::description::{Description, Disk, hex, is_uefi, number, shown, unescape};
+use super::description::{Description, Disk, hex, is_uefi, lines, number, shown, unescape};
 
 const BUSES: [&str; 4] = ["ide", "sata", "scsi", "virtio"];
 /// The other keys that name a volume.
@@ -75,12 +75,8 @@ fn add_nic(vm: &mut Description, key: &str, value: &str) {
 
 pub(super) fn parse(text: &str) -> Result<Description> {
     let (mut vm, mut entries) = (Description::default(), BTreeMap::new());
-    let lines = || {
-        (1..)
-            .zip(text.lines().map(str::trim))
-            .filter(|(_, line)| !line.is_empty())
-    };
-    for (at, line) in lines().take_while(|(_, line)| !line.starts_with('[')) {
+    let lines = lines(text)?;
+    for (at, line) in lines.clone().take_while(|(_, line)| !line.starts_with('[')) {
         match line.strip_prefix('#') {
             Some(note) if note.starts_with("qmdump#") || note.starts_with("vzdump#") => {}
             Some(note) => vm.notes += &(unescape(note, '%') + "\n"),
@@ -130,7 +126,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
         .map(|(_, value)| file_of(value).to_owned())
         .collect();
     let mut sorted = Vec::from_iter(&entries);
-    sorted.sort_by_key(|(key, _)| split(key));
+    sorted.sort_by_cached_key(|(key, _)| split(key));
     for (&key, &value) in sorted {
         let (file, is_cdrom) = (file_of(value), option(value, "media") == Some("cdrom"));
         match split(key) {
@@ -151,7 +147,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
             _ => vm.dropped.push(format!("{key}: {value}")),
         }
     }
-    let sections = lines().filter(|(_, line)| line.starts_with('[') && !line.starts_with("[special:"));
+    let sections = lines.filter(|(_, line)| line.starts_with('[') && !line.starts_with("[special:"));
     vm.dropped.extend(sections.map(|(_, line)| {
         if line == "[PENDING]" {
             "its pending changes".into()

@@ -127,6 +127,22 @@ fn a_damaged_description_is_refused_with_its_cause() {
 }
 
 #[test]
+fn long_values_are_not_multiplied() {
+    let long = "ü".repeat(1 << 20);
+    let ovf = text(FILES[0])
+        .replace("erp-disk1.vmdk", &format!("a{long}"))
+        .replace("Floppy drive 1", &long);
+    let (vm, ..) = read(FILES[0], ovf.as_bytes()).unwrap();
+    assert_eq!(vm.disks[0].file.as_ref().unwrap().len(), 1023);
+    assert_eq!(vm.dropped[0].len(), 1024);
+    for file in &FILES[2..] {
+        let padded = |times| read(file, format!("{}#{}", text(file), long.repeat(times)).as_bytes());
+        padded(1).unwrap();
+        assert!(format!("{:#}", padded(2).unwrap_err()).contains("more than 4 MiB"));
+    }
+}
+
+#[test]
 fn only_the_generated_cloud_init_drive_of_proxmox_is_no_disk() {
     for (file, is_disk) in [
         ("local:100/vm-100-cloudinit.qcow2", false),

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::description::{Description, Disk, has_new_smbios, is_uefi, is_windows, number, shown, unescape};
+use super::description::{
+    Description, Disk, has_new_smbios, is_uefi, is_windows, lines, number, shown, unescape,
+};
 
 /// The buses of disks, in the order in which VMware's BIOS tries them.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
@@ -24,10 +26,7 @@ const PLAIN: [&str; 9] = [
 /// The keys are in lower case.
 fn entries(text: &str) -> Result<BTreeMap<String, String>> {
     let mut entries = BTreeMap::new();
-    for (at, line) in (1..)
-        .zip(text.lines().map(str::trim))
-        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-    {
+    for (at, line) in lines(text)?.filter(|(_, line)| !line.starts_with('#')) {
         let entry = line
             .split_once('=')
             .and_then(|(key, value)| match value.trim().strip_prefix('"') {
@@ -102,7 +101,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
             .filter(|key| is_on(key))
             .filter_map(|key| key.strip_suffix(".present")),
     );
-    devices.sort_by_key(|device| {
+    devices.sort_by_cached_key(|device| {
         (
             BUSES.iter().position(|bus| device.starts_with(bus)),
             split(device),
