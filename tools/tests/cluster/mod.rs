@@ -4,7 +4,7 @@
 mod coded;
 mod disaster;
 pub(crate) mod drills;
-mod fake_guest;
+pub(crate) mod fake_guest;
 mod fencing;
 mod filters;
 mod guest;

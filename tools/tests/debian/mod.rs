@@ -1,5 +1,6 @@
 //! A real Debian under emulation: as the guest of a cluster, and as a machine with the package.
 
+mod agent;
 mod first_vm;
 mod foreign;
 mod guest_files;
