@@ -1,5 +1,7 @@
 //! Reads an OVF description, with the extensions of VMware and VirtualBox. Namespaces differ between its versions, so they are ignored.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result, bail, ensure};
 use roxmltree::Node;
 
@@ -12,6 +14,29 @@ const ITEMS_MAX: usize = 1000;
 fn all<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
     node.descendants()
         .filter(move |node| node.tag_name().name() == name)
+}
+
+/// The elements to which others refer, by their tag and id.
+struct Ids<'a>(BTreeMap<(&'a str, &'a str), Node<'a, 'a>>);
+
+impl<'a> Ids<'a> {
+    fn of(root: Node<'a, 'a>) -> Self {
+        let mut found = BTreeMap::new();
+        for (tag, key) in [("Disk", "diskId"), ("File", "id"), ("Property", "key")] {
+            for (id, node) in all(root, tag).filter_map(|node| Some((value(node, key)?, node))) {
+                found.entry((tag, id)).or_insert(node);
+            }
+        }
+        Ids(found)
+    }
+
+    fn get(&self, tag: &'a str, id: &'a str) -> Option<Node<'a, 'a>> {
+        self.0.get(&(tag, id)).copied()
+    }
+
+    fn file(&self, id: &'a str) -> Option<&'a str> {
+        value(self.get("File", id)?, "href")
+    }
 }
 
 fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
@@ -45,33 +70,20 @@ fn disk_id<'a>(item: Node<'a, 'a>) -> &'a str {
         .unwrap_or_default()
 }
 
-fn disk<'a>(root: Node<'a, 'a>, key: &str) -> Result<Disk> {
+fn disk<'a>(ids: &Ids<'a>, key: &'a str) -> Result<Disk> {
     let missing = || format!("it uses the disk {:?}, and does not describe it", shown(key));
-    let disk = all(root, "Disk")
-        .find(|disk| value(*disk, "diskId") == Some(key))
-        .with_context(missing)?;
+    let disk = ids.get("Disk", key).with_context(missing)?;
     ensure!(
         value(disk, "parentRef").is_none_or(str::is_empty),
         "disk {} has only the changes to another: export a full clone",
         shown(key)
     );
-    let file = |id| {
-        value(
-            all(root, "File").find(|file| value(*file, "id") == Some(id))?,
-            "href",
-        )
-    };
     let (file, size) = match value(disk, "fileRef").filter(|id| !id.is_empty()) {
-        Some(id) => (Some(file(id).with_context(missing)?.replace("%20", " ")), 0),
+        Some(id) => (Some(ids.file(id).with_context(missing)?.replace("%20", " ")), 0),
         None => {
             // An appliance may ask for the size at its deployment.
-            let default = |size: &str| {
-                let key = size.trim_matches(['$', '{', '}']);
-                value(
-                    all(root, "Property").find(|one| value(*one, "key") == Some(key))?,
-                    "value",
-                )
-            };
+            let default =
+                |size: &'a str| value(ids.get("Property", size.trim_matches(['$', '{', '}']))?, "value");
             let size = value(disk, "capacity").map(|size| default(size).unwrap_or(size));
             (
                 None,
@@ -231,7 +243,7 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             .collect(),
         ..Description::default()
     };
-    let (items, mut disks) = (items(root, system)?, Vec::new());
+    let (items, ids, mut disks) = (items(root, system)?, Ids::of(root), Vec::new());
     let virtualbox =
         child(system, "Machine").and_then(|machine| Some((machine, child(machine, "Hardware")?)));
     for &item in &items {
@@ -255,12 +267,9 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             "15" | "16" if disk_id(item).is_empty() => {}
             "15" | "16" => {
                 let id = disk_id(item);
-                let file = all(root, "File")
-                    .find(|file| value(*file, "id") == Some(id))
-                    .and_then(|file| value(file, "href"));
                 vm.dropped.push(format!(
                     "the CD-ROM {} (unpack it with tar, add it as an image, and insert that)",
-                    file.unwrap_or(id)
+                    ids.file(id).unwrap_or(id)
                 ));
             }
             "5" | "6" | "10" | "20" | "24" => {}
@@ -282,7 +291,7 @@ pub(super) fn parse(source: &str) -> Result<Description> {
     });
     vm.disks = disks
         .into_iter()
-        .map(|item| disk(root, disk_id(item)))
+        .map(|item| disk(&ids, disk_id(item)))
         .collect::<Result<_>>()?;
     let unused = all(root, "Disk")
         .filter_map(|disk| value(disk, "diskId"))

@@ -127,6 +127,22 @@ fn a_damaged_description_is_refused_with_its_cause() {
 }
 
 #[test]
+fn an_appliance_gets_the_default_size_of_an_empty_disk_and_names_its_cd() {
+    let item = |kind, of| {
+        format!("<Item><ResourceType>{kind}</ResourceType><HostResource>{of}</HostResource></Item>")
+    };
+    let ovf = format!(
+        "<E><File id='a' href='tools.iso'/><Disk diskId='a' capacity='${{a}}' capacityAllocationUnits='byte * 2^30'/>
+        <VirtualSystem><Property key='a' value='3'/>{}{}</VirtualSystem></E>",
+        item(17, "ovf:/disk/a"),
+        item(15, "ovf:/file/a")
+    );
+    let vm = ovf::parse(&ovf).unwrap();
+    assert_eq!((&vm.disks[0].file, vm.disks[0].size), (&None, 3 << 30));
+    assert!(vm.dropped[0].starts_with("the CD-ROM tools.iso"));
+}
+
+#[test]
 fn long_values_are_not_multiplied() {
     let long = "ü".repeat(1 << 20);
     let ovf = text(FILES[0])
