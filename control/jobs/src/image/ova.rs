@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::bytes::{Bytes, Cursor};
 use super::format::{Format, Place};
-use super::xml::{self, value};
+use super::xml::{self, Ids, value};
 use super::{fill, manifest};
 use crate::caller::Caller;
 
@@ -157,23 +157,18 @@ pub(super) fn disk_name(file: &str) -> String {
 
 /// The number of disks that a description names.
 pub(super) fn count_disks(description: &[u8]) -> usize {
-    listed(&String::from_utf8_lossy(description)).len()
+    listed(&String::from_utf8_lossy(description)).map_or(0, |disks| disks.len())
 }
 
-/// The disks that a description names. One that cannot be read names none.
-fn listed(description: &str) -> Vec<Listed> {
-    let Ok(document) = xml::parse(description) else {
-        return Vec::new();
-    };
-    let elements = |name: &'static str| {
-        document
-            .descendants()
-            .filter(move |node| node.tag_name().name() == name)
-    };
-    let files = elements("File").filter_map(|file| Some((value(file, "id")?, file)));
-    let files: BTreeMap<_, _> = files.collect();
+/// The disks that a description names.
+fn listed(description: &str) -> Result<Vec<Listed>> {
+    if description.is_empty() {
+        return Ok(Vec::new());
+    }
+    let document = xml::parse(description)?;
+    let ids = Ids::of(document.root());
     let disk = |disk| {
-        let file = *files.get(value(disk, "fileRef")?)?;
+        let file = ids.get("File", value(disk, "fileRef")?)?;
         let address = value(disk, "format").unwrap_or_default().to_ascii_lowercase();
         // A format is named by the address of its specification.
         let known = [
@@ -190,8 +185,8 @@ fn listed(description: &str) -> Vec<Listed> {
             size: value(file, "size").and_then(|size| size.parse().ok()),
         })
     };
-    let disks = elements("Disk").take(FILES_MAX).filter_map(disk);
-    disks.filter(|disk| !is_iso(&disk.name)).collect()
+    let disks = xml::all(document.root(), "Disk").take(FILES_MAX).filter_map(disk);
+    Ok(disks.filter(|disk| !is_iso(&disk.name)).collect())
 }
 
 fn is_iso(name: &str) -> bool {
@@ -240,7 +235,13 @@ fn disks(contents: &Contents, caller: &Caller) -> Result<Vec<Disk>> {
             .or_default()
             .push(member.clone());
     }
-    let (listed, mut disks) = (listed(&contents.description), Vec::new());
+    let listed = listed(&contents.description).unwrap_or_else(|why| {
+        caller.warn(format!(
+            "the archive's disks are found by their file names, so a missing disk or last chunk may go unnoticed: {why}"
+        ));
+        Vec::new()
+    });
+    let mut disks = Vec::new();
     for (path, mut chunks) in files {
         let name = unpacked(last_part(path)).to_owned();
         let at = listed.iter().position(|disk| disk.name == name);
@@ -507,6 +508,30 @@ mod tests {
         assert!(of(&[("a.mf", "SHA1(b.vmdk)= 00"), ("a.vmdk", "a")]).contains("b.vmdk is missing"));
         let ovf = r#"<E><File id="a" href="a.vmdk"/><File id="c" href="c.iso"/><Disk fileRef="a"/><Disk fileRef="c"/></E>"#;
         assert_eq!(of(&[("a.ovf", ovf), ("a.vmdk", "a"), ("c.iso", &root)]), "a");
+    }
+
+    #[test]
+    fn a_description_that_cannot_be_read_gives_a_warning() {
+        let warnings = |files: &[(&str, &str)]| {
+            let (sender, events) = std::sync::mpsc::channel();
+            let caller = Caller::new(Default::default(), move |event| sender.send(event).unwrap());
+            disk(&archive(files), "a.ova", Some("1"), &caller).unwrap();
+            format!("{:?}", Vec::from_iter(events.try_iter()))
+        };
+        let said = warnings(&[("a.ovf", "<Envelope"), ("a.vmdk", "a")]);
+        assert!(
+            said.contains("by their file names") && said.contains("not valid XML"),
+            "{said}"
+        );
+        assert_eq!(warnings(&[("a.vmdk", "a")]), "[]");
+        assert_eq!(warnings(&FILES), "[]");
+    }
+
+    #[test]
+    fn of_two_files_with_one_id_the_last_is_the_disk() {
+        let ovf = r#"<E><File id="f" href="a.vmdk"/><File id="f" href="b.vmdk"/><Disk fileRef="f"/></E>"#;
+        let file = archive(&[("a.ovf", ovf), ("a.vmdk", "a"), ("b.vmdk", "b")]);
+        assert_eq!(found(&file, None), "b");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The parser compares all attributes of a tag with each other, and copies all namespaces for each tag that declares one.
 //! So the limits are checked before it begins.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
 use roxmltree::{Document, Node};
@@ -87,6 +87,35 @@ pub(crate) fn value<'a>(node: Node<'a, 'a>, name: &str) -> Option<&'a str> {
 /// An element's text, without the spaces around it. `None` if that leaves nothing.
 pub(crate) fn content<'a>(node: Node<'a, 'a>) -> Option<&'a str> {
     Some(bounded(node.text()?).trim()).filter(|text| !text.is_empty())
+}
+
+/// The elements of this name at and below `node`, in any namespace.
+pub(crate) fn all<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
+    node.descendants()
+        .filter(move |node| node.tag_name().name() == name)
+}
+
+/// The elements of an OVF to which others refer, by their tag and id. Of several with one id, the last counts.
+pub(crate) struct Ids<'a>(BTreeMap<(&'a str, &'a str), Node<'a, 'a>>);
+
+impl<'a> Ids<'a> {
+    pub(crate) fn of(root: Node<'a, 'a>) -> Self {
+        let mut found = BTreeMap::new();
+        for (tag, key) in [("Disk", "diskId"), ("File", "id"), ("Property", "key")] {
+            for (id, node) in all(root, tag).filter_map(|node| Some((value(node, key)?, node))) {
+                found.insert((tag, id), node);
+            }
+        }
+        Ids(found)
+    }
+
+    pub(crate) fn get(&self, tag: &'a str, id: &'a str) -> Option<Node<'a, 'a>> {
+        self.0.get(&(tag, id)).copied()
+    }
+
+    pub(crate) fn file(&self, id: &'a str) -> Option<&'a str> {
+        value(self.get("File", id)?, "href")
+    }
 }
 
 #[cfg(test)]

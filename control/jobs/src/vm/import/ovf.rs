@@ -1,43 +1,13 @@
 //! Reads an OVF description, with the extensions of VMware and VirtualBox. Namespaces differ between its versions, so they are ignored.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context, Result, bail, ensure};
 use roxmltree::Node;
 
 use super::description::{Description, Disk, has_new_smbios, hex, is_windows, number, shown};
-use crate::image::xml::{self, content, value};
+use crate::image::xml::{self, Ids, all, content, value};
 
 /// Most items of hardware.
 const ITEMS_MAX: usize = 1000;
-
-fn all<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
-    node.descendants()
-        .filter(move |node| node.tag_name().name() == name)
-}
-
-/// The elements to which others refer, by their tag and id.
-struct Ids<'a>(BTreeMap<(&'a str, &'a str), Node<'a, 'a>>);
-
-impl<'a> Ids<'a> {
-    fn of(root: Node<'a, 'a>) -> Self {
-        let mut found = BTreeMap::new();
-        for (tag, key) in [("Disk", "diskId"), ("File", "id"), ("Property", "key")] {
-            for (id, node) in all(root, tag).filter_map(|node| Some((value(node, key)?, node))) {
-                found.entry((tag, id)).or_insert(node);
-            }
-        }
-        Ids(found)
-    }
-
-    fn get(&self, tag: &'a str, id: &'a str) -> Option<Node<'a, 'a>> {
-        self.0.get(&(tag, id)).copied()
-    }
-
-    fn file(&self, id: &'a str) -> Option<&'a str> {
-        value(self.get("File", id)?, "href")
-    }
-}
 
 fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
     node.children().find(|child| child.tag_name().name() == name)
