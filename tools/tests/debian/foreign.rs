@@ -43,7 +43,7 @@ fn in_browser(cluster: &Cluster, step: &str, argument: &str) {
         step,
         argument,
     ]);
-    stdout(command.current_dir(format!("{ROOT}/control/web")));
+    stdout(command.current_dir(format!("{ROOT}/tools/web")));
 }
 
 /// Kills a node with its VM, and waits for the guest elsewhere. The node stays away.

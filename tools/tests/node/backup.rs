@@ -2,7 +2,7 @@
 
 mod changes;
 #[allow(dead_code)]
-#[path = "../../../control/jobs/src/backup/repository/cipher.rs"]
+#[path = "../../jobs/src/backup/repository/cipher.rs"]
 mod cipher;
 mod schedules;
 mod servers;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use serde_json::Value;
 use unibody_harness::{Owned, Place, each, program, program_path, wait_within};
 
-/// Runs `control/web/tests`. `cargo xtask test --ci` has installed their tools.
+/// Runs `tools/web/tests`. `cargo xtask test --ci` has installed their tools.
 #[test]
 fn the_page_works_in_chromium() {
     let mut npm = Command::new("npm");
     npm.arg("test")
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../control/web"))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/web"))
         .env("UNIBODY", program_path());
     assert!(npm.status().expect("npm should be installed").success());
 }

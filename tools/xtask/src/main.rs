@@ -165,7 +165,7 @@ fn prepare(tier: Tier) -> Result<Environment> {
             run(Command::new("npm")
                 .args(arguments.split(' '))
                 .env("PATH", &path)
-                .current_dir("control/web"))
+                .current_dir("tools/web"))
         };
         npm("ci --ignore-scripts --no-audit --no-fund --prefer-offline")
             .and_then(|()| npm("run --silent check"))

@@ -44,9 +44,9 @@ const SEEDS: &[&str] = &[
 const AFFECTED: &[(&str, &[&[&str]])] = &[
     ("README.md", &[&["unibody-tools::bin/unibody tests::"]]),
     ("benches/", &[&["unibody-benches"]]),
-    ("control/jobs/", &[COMMANDS, JOBS]),
+    ("tools/jobs/", &[COMMANDS, JOBS]),
     ("control/state/", &[&["unibody-state"], CONTROL, SEEDS, DRILLS]),
-    ("control/web/", &[&["unibody-tools::program web::the_page"]]),
+    ("tools/web/", &[&["unibody-tools::program web::the_page"]]),
     ("control/", &[CONTROL, COMMANDS, DRILLS]),
     (
         "dataplane/spdk/",

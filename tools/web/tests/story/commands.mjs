@@ -102,7 +102,8 @@ function checkAdvice(inPageWords, lines, labels) {
       .join('');
   const verb = (line) => line.replaceAll('`', '').split(' ', 3).join(' ');
   const [verbs, views] = [new Set([...lines].map(verb)), sources('src/views')];
-  const advised = ['../src', '../state/src', '../jobs/src'].flatMap((dir) => sources(dir).match(/`unibody [^`]+`/g));
+  const crates = ['../../control/src', '../../control/state/src', '../../control/client/src', '../jobs/src'];
+  const advised = crates.flatMap((dir) => sources(dir).match(/`unibody [^`]+`/g));
   assert.ok(advised.length > 100);
   const isWrong = (text) => {
     const place = inPageWords(text);
