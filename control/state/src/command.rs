@@ -9,8 +9,8 @@ use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::store::Position;
 
 use super::ids::{DefinitionDigest, NodeId, disk_uuid, hex_u128, moves, placement, position, proposal};
-use super::older::{AbsentDisk, OlderDisk};
 use super::{DefineVm, Event, Found, NetworkKind, Subnet, VmSpec};
+use crate::recovery::older::{AbsentDisk, OlderDisk};
 
 /// Longest command, in bytes of JSON.
 pub const COMMAND_MAX: usize = 16 << 20;

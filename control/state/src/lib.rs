@@ -5,11 +5,8 @@
 //! cluster. A refused command changes nothing.
 //!
 //! * `command` has the commands, `refused` the reasons for refusing them, `ids` the JSON form of identities.
-//! * Each rule is listed in the module that enforces it: `volumes`, `owners`, `replicas`, `salvage` (with `old_copies`), `moves`, `copies`, `layout`, `columns`, `verification`, `nodes`, `disks`, `tables`,
-//!   `vms` (with `vm_rules`), `migration`, `nics`, `networks`, `ha` (when a VM may be taken from its node), `events`, `drill`, `snapshots` (with `past`), `older` (a disk was
-//!   replaced by an older copy), `stamps` and `restored` (the state itself was restored from a backup).
-//! * `backups`: the repositories and schedules of backups; `access`: users, named tokens and certificates; `keys`; `alerts`; `tasks`.
-//! * `shutdown`; `standby`; `recovery`: the history by which ledgers are compared; `delta`: what they store; `rescue`: a new cluster from them.
+//! * Each rule is listed in the module that enforces it. Most are in `storage`, `vms`, `recovery` and `access`; the others in `nodes`,
+//!   `tasks`, `alerts`, `events`, `drill` and `shutdown`.
 //! * `planner` chooses the disks of new replicas and the nodes of VMs, and plans how both move.
 //! * `rows` and `shared` implement the tables, `counts` the sums over their rows, `changed` the lists of changed rows.
 //!
@@ -17,119 +14,80 @@
 //! dead; both arrive as commands.
 
 mod access;
-mod addresses;
 mod alerts;
-mod backups;
 mod changed;
-mod columns;
 mod command;
-mod copies;
 mod counts;
-mod delta;
-mod disks;
 mod drill;
 mod events;
-mod filter;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod formats;
-mod ha;
 mod ids;
-mod keys;
-mod layout;
-mod migration;
-mod moves;
-mod networks;
-mod nics;
 mod nodes;
-mod old_copies;
-mod older;
-mod owners;
-mod past;
-mod placement;
 pub mod planner;
 mod recovery;
 mod refused;
-mod replicas;
-mod rescue;
-mod restored;
 mod rows;
-mod salvage;
 mod shared;
 mod shutdown;
-mod snapshots;
-mod stamps;
-mod standby;
-mod tables;
+mod storage;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod verification;
-mod vm_identity;
-mod vm_limit;
-mod vm_rules;
-mod vm_spec;
 mod vms;
-mod volume;
-mod volumes;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use access::{
+pub use access::keys::{KeyCommand, Keys, NodeKey, SECRETS_KEPT};
+pub use access::users::{
     Access, AccessCommand, Certified, NamedToken, OperatorRights, Proof, Role, Secret, User, UserChange,
     WebCertificates, token_user,
 };
-pub use addresses::{Mac, Subnet};
 pub use alerts::{
     ALERT_DELAYS, AlertCommand, Alerts, Channel, Mail, MailTls, Receiver, Told, Webhook, WebhookFormat,
-};
-pub use backups::{
-    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRule, BackupRun,
-    BackupSchedule, Backups, Retention, Timing,
 };
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
-pub use delta::Delta;
-pub use disks::{CRITICAL_PERCENT, DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
 pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
-pub use filter::{Allow, FILTER_ADDRESSES_MAX, FILTER_RULES_MAX, Filter, Prefix, Service};
 pub use formats::*;
-pub use ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
-pub use keys::{KeyCommand, Keys, NodeKey, SECRETS_KEPT};
-pub use layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, Layout, LayoutCommand};
-pub use migration::{
-    BANDWIDTHS, Balancing, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NO_RETURN_S, PAUSE_LIMITS_MS,
-    PAUSE_MAX_MS, Verdict, VmMove,
-};
-pub use networks::{DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS};
-pub use nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
-pub use old_copies::OldCopy;
-pub use older::{AbsentDisk, OlderDisk};
-pub use past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
-pub use placement::Chunks;
-pub use recovery::{Kinship, Recovery, RecoveryCommand, Revision};
+pub use recovery::backups::{
+    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRule, BackupRun,
+    BackupSchedule, Backups, Retention, Timing,
+};
+pub use recovery::delta::Delta;
+pub use recovery::older::{AbsentDisk, OlderDisk};
+pub use recovery::rescue::{FoundDisk, Rescue, RescuedVolume, VolumeCondition};
+pub use recovery::restored::{DiskContents, Found, Held, Mismatch, Report, RestoredCommand, standing};
+pub use recovery::revisions::{Kinship, Recovery, RecoveryCommand, Revision};
+pub use recovery::salvage::{Age, Salvage, SalvageCommand};
+pub use recovery::standby::{
+    RecoveryPoint, STANDBY_PREFIX, STANDBY_ROUND, STANDBY_TASK, Standby, StandbyCommand, StandbySettings,
+};
 pub use refused::{Applied, Refused};
-pub use rescue::{FoundDisk, Rescue, RescuedVolume, VolumeCondition};
-pub use restored::{DiskContents, Found, Held, Mismatch, Report, RestoredCommand, standing};
 #[cfg(any(test, feature = "fixtures"))]
 pub use rows::ROWS_VISITED;
 pub use rows::{Row, Rows};
-pub use salvage::{Age, Salvage, SalvageCommand};
 use serde::{Deserialize, Serialize};
 pub use shutdown::{SHUTDOWN_SECONDS, Shutdown, ShutdownCommand, ShutdownOrder, ShutdownPhase, incarnation};
-pub use snapshots::{
+pub use storage::disks::{CRITICAL_PERCENT, DISKS_MAX, DiskRecord, FULL_PERCENT, parts};
+pub use storage::layout::{ANY_CLASS, COLD_AFTER, DEFAULT_CLASS, Layout, LayoutCommand};
+pub use storage::old_copies::OldCopy;
+pub use storage::past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
+pub use storage::placement::Chunks;
+pub use storage::snapshots::{
     BASES_MAX, BEFORE_RESTORE, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX, SNAPSHOTS_MAX,
     SnapshotCommand,
 };
-pub use standby::{
-    RecoveryPoint, STANDBY_PREFIX, STANDBY_ROUND, STANDBY_TASK, Standby, StandbyCommand, StandbySettings,
-};
+pub use storage::verification::{Finding, Verification, VerifyCommand};
+pub use storage::volume::{Replica, ReplicaState, Volume};
+pub use storage::volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, shell_word};
 pub use tasks::{
     Attempt, RESULT_BYTES_MAX, SCHEDULED_BACKUP, Task, TaskCommand, TaskOrder, TaskOutcome, TaskState,
     TaskStep, Tasks, scratch_volume,
@@ -138,14 +96,22 @@ pub use unibody_dataplane::code::Scheme;
 pub use unibody_dataplane::gate::Limit;
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::stamp::Stamp;
-pub use verification::{Finding, Verification, VerifyCommand};
-pub use vm_identity::{VmCommand, VmLabels};
-pub use vm_limit::VmLimit;
-pub use vm_rules::VmRules;
-pub use vm_spec::{DefineVm, Replaces, VmSpec};
-pub use vms::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
-pub use volume::{Replica, ReplicaState, Volume};
-pub use volumes::{MIRROR_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, shell_word};
+pub use vms::addresses::{Mac, Subnet};
+pub use vms::filter::{Allow, FILTER_ADDRESSES_MAX, FILTER_RULES_MAX, Filter, Prefix, Service};
+pub use vms::ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
+pub use vms::identity::{VmCommand, VmLabels};
+pub use vms::limit::VmLimit;
+pub use vms::migration::{
+    BANDWIDTHS, Balancing, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NO_RETURN_S, PAUSE_LIMITS_MS,
+    PAUSE_MAX_MS, Verdict, VmMove,
+};
+pub use vms::networks::{
+    DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS,
+};
+pub use vms::nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
+pub use vms::rules::VmRules;
+pub use vms::spec::{DefineVm, Replaces, VmSpec};
+pub use vms::vm::{DEFINITION_MAX, VM_VOLUMES_MAX, VMS_MAX, Vm};
 
 /// The whole control state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -320,7 +286,7 @@ impl State {
     }
 
     fn apply_uncounted(&mut self, command: &Command) -> Result<Applied, Refused> {
-        let planned_for = |name, generation, config| moves::PlannedFor {
+        let planned_for = |name, generation, config| storage::replica_moves::PlannedFor {
             name,
             generation,
             config,

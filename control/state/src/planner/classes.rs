@@ -5,7 +5,7 @@ use unibody_dataplane::ids::DiskUuid;
 
 use super::balance::{DiskUsage, Shift};
 use super::{PlacementTable, PlanError, plan_chunks_near};
-use crate::tables::entries;
+use crate::storage::tables::entries;
 use crate::{Disk, NodeId, ReplicaState, State, Volume};
 
 /// Orders classes by their speed.

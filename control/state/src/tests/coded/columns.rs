@@ -1,4 +1,4 @@
-//! The rules of `crate::columns`.
+//! The rules of `crate::storage::columns`.
 
 use super::*;
 

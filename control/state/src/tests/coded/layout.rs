@@ -1,4 +1,4 @@
-//! The rules of `crate::layout`.
+//! The rules of `crate::storage::layout`.
 
 use unibody_dataplane::config::Proposal;
 use unibody_dataplane::ids::{CHUNK, Generation};
