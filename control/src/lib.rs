@@ -5,6 +5,7 @@
 //! * `ledger`: its copy on each data disk; `rescue`: makes the directories of nodes from those
 //! * `alone`: the flags and the control socket of a node by itself
 //! * `cluster`: a node of a cluster, and the leader; `api`: its HTTP API; `network`: the taps, bridges and fencing of its VMs
+//! * `vms`: runs its VMs; `vm_host`: their interface for the other modules; `shutdown`: the times of a shutdown of all nodes
 //! * `duties`: its background loops; `relay`: its streams to VMs; `failure`: why a request to it has failed
 //! * `volumes`: requests and background work that both kinds of node have
 //! * `trust`: the secrets and keys of a cluster, and the handshake between its nodes; `unprotected`: what strangers could still use
@@ -34,6 +35,7 @@ pub mod raft;
 mod random;
 mod relay;
 pub mod rescue;
+mod shutdown;
 mod signals;
 mod size;
 mod spawn;
@@ -41,6 +43,8 @@ pub mod state_store;
 mod stream;
 pub mod trust;
 mod unprotected;
+pub mod vm_host;
+pub mod vms;
 mod volumes;
 
 #[cfg(test)]

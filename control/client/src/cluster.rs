@@ -20,7 +20,7 @@ use crate::local_request::LocalRequest;
 use crate::moves::{Advice, MoveStatus, NewMove};
 use crate::text::size;
 use crate::usage::Usage;
-use crate::vm_host::VmVolume;
+use crate::vm_control::VmVolume;
 use crate::vm_limit::{VmLimitChange, VmLimits};
 
 /// Time for a node to answer. Some requests wait for other nodes.

@@ -6,7 +6,7 @@
 //! * `status` (with `counters` and `backlog`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `room`: how much data the disks can still take; `calendar`: when a schedule of backups runs, and which it keeps
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
-//! * `vm_host`: the interface through which a node runs and moves VMs
+//! * `definition`, `vm_control`: the definition of a VM, and actions on it; `variables`: what a node asks of a worker
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
 //! * `url`: hides the secrets of URLs; `child`: prepares the child processes of a node
 //! * `problem`: the error of a request, and its code
@@ -21,6 +21,7 @@ pub mod child;
 mod cluster;
 pub mod connection;
 pub mod counters;
+pub mod definition;
 mod disaster;
 pub mod drills;
 pub mod guest_files;
@@ -44,7 +45,8 @@ pub mod text;
 pub mod tls;
 pub mod url;
 pub mod usage;
-pub mod vm_host;
+pub mod variables;
+pub mod vm_control;
 pub mod vm_limit;
 pub mod vms;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use unibody_state::NodeId;
 
-use crate::vm_host::VmAct;
+use crate::vm_control::VmAct;
 
 /// A request that only one particular node can fulfil. Any node accepts it and forwards it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -254,7 +254,7 @@ pub struct NodeStatus {
     pub paused: Vec<String>,
     /// What else there is to say about `vms`.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    pub guests: std::collections::BTreeMap<String, crate::vm_host::GuestReport>,
+    pub guests: std::collections::BTreeMap<String, crate::vm_control::GuestReport>,
     /// A checksum of its UEFI firmware for Secure Boot, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<u32>,

@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, mpsc};
 
-use unibody_client::vm_host::VmHost;
 use unibody_dataplane::plane::Plane;
 use unibody_state::{Applied, Command, NodeId, Refused};
 
 use super::input::Input;
 use crate::spawn::spawn_or_abort;
 use crate::state_store::StateStore;
+use crate::vm_host::VmHost;
 
 /// Shared by all parts of the agent.
 pub(crate) struct Context {

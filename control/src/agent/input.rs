@@ -1,6 +1,6 @@
 //! The inputs of the agent, and the mail of the node around it.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{DiskIndex, Event, VolumeIndex};
@@ -92,28 +92,37 @@ pub(crate) enum Cause {
 
 /// Sends messages to the code that turns the agent. They arrive in order with the agent's inputs.
 pub(crate) struct Mailbox<T> {
-    messages: mpsc::Sender<T>,
+    /// Returns false if the agent has ended.
+    deliver: Arc<dyn Fn(T) -> bool + Send + Sync>,
     inputs: mpsc::Sender<Input>,
 }
 
 impl<T> Clone for Mailbox<T> {
     fn clone(&self) -> Self {
         Mailbox {
-            messages: self.messages.clone(),
+            deliver: Arc::clone(&self.deliver),
             inputs: self.inputs.clone(),
         }
     }
 }
 
-impl<T> Mailbox<T> {
+impl<T: Send + 'static> Mailbox<T> {
     pub(super) fn new(inputs: mpsc::Sender<Input>) -> (Self, mpsc::Receiver<T>) {
         let (messages, receiver) = mpsc::channel();
-        (Mailbox { messages, inputs }, receiver)
+        let deliver = Arc::new(move |message| messages.send(message).is_ok());
+        (Mailbox { deliver, inputs }, receiver)
+    }
+
+    /// The same mailbox for one kind of its messages.
+    pub(crate) fn map<U: 'static>(&self, wrap: fn(U) -> T) -> Mailbox<U> {
+        let Mailbox { deliver, inputs } = self.clone();
+        let deliver = Arc::new(move |message| deliver(wrap(message)));
+        Mailbox { deliver, inputs }
     }
 
     /// Sends a message. It is dropped if the agent has ended.
     pub(crate) fn send(&self, message: T) {
-        if self.messages.send(message).is_ok() {
+        if (self.deliver)(message) {
             self.inputs.send(Input::Mail).ok();
         }
     }

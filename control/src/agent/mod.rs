@@ -39,7 +39,6 @@ pub(crate) use input::{Cause, Mailbox};
 use limits::Limits;
 pub(crate) use notices::Notices;
 use unibody_client::status::{NodeStatus, VolumeStatus};
-use unibody_client::vm_host::VmHost;
 use unibody_dataplane::plane::{Event, Lane, Plane, ShardStatus};
 use unibody_state::{FORMAT_WITH_LOGS, NodeId};
 use volumes::Volumes;
@@ -48,6 +47,7 @@ use crate::error::NodeError;
 use crate::ledger::Ledgers;
 use crate::spawn::forward;
 use crate::state_store::{Follower, StateStore, View};
+use crate::vm_host::VmHost;
 
 /// How long a shutdown, or the end of a volume, waits for outstanding I/O.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -143,7 +143,7 @@ impl Agent {
     }
 
     /// Makes the mailbox for [`Turn::Mail`].
-    pub(crate) fn mailbox<T>(&self) -> (Mailbox<T>, mpsc::Receiver<T>) {
+    pub(crate) fn mailbox<T: Send + 'static>(&self) -> (Mailbox<T>, mpsc::Receiver<T>) {
         Mailbox::new(self.context.inputs.clone())
     }
 

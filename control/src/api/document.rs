@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use axum::http::Method;
-use unibody_client::vm_host::SECONDS_MAX;
+use unibody_client::vm_control::SECONDS_MAX;
 use unibody_dataplane::frontend::QUEUES_MAX;
 use unibody_dataplane::geometry::{UNIT_MAX, UNIT_MIN, WIDTH_MAX};
 use unibody_dataplane::ids::BLOCK;

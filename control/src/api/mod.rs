@@ -67,7 +67,6 @@ use std::sync::atomic::AtomicUsize;
 use axum::http::StatusCode;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tls;
-use unibody_client::vm_host::VmHost;
 use unibody_state::Attempt;
 
 use crate::access::Keys;
@@ -77,6 +76,7 @@ use crate::duties::Duties;
 use crate::failure::Failure;
 use crate::relay::Relay;
 use crate::trust::ClusterSecret;
+use crate::vm_host::VmHost;
 use crate::volumes::{Failed, Site};
 
 pub use page::PageFiles;
@@ -187,7 +187,7 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_client::api::Swap>(bytes);
     body::<unibody_client::api::VolumeOff>(bytes);
     body::<unibody_client::api::VmStop>(bytes);
-    body::<unibody_client::vm_host::VmVolume>(bytes);
+    body::<unibody_client::vm_control::VmVolume>(bytes);
     body::<unibody_client::drills::NewDrill>(bytes);
     body::<unibody_client::drills::Renewal>(bytes);
     body::<unibody_client::snapshots::NewSnapshot>(bytes);

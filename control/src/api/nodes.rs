@@ -11,7 +11,7 @@ use unibody_client::api::{Drain, FailOver, Maintenance, NodeMemory};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::socket::Answer;
 use unibody_client::status::NodeStatus;
-use unibody_client::vm_host::VmAct;
+use unibody_client::vm_control::VmAct;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
 use unibody_state::{
     BATCH_MAX, Command, FORMAT_WITH_MIGRATION, MigrationCommand, NodeId, Role, State as Control,

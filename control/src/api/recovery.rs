@@ -18,7 +18,7 @@ use crate::random::random;
 /// The present shutdown as this node knows it, or null.
 #[utoipa::path(get, path = "/v1/shutdown", responses((status = 200, body = Option<ShutdownStatus>)))]
 pub(super) async fn shutdown(State(api): State<Api>) -> Json<Option<ShutdownStatus>> {
-    Json(crate::cluster::shutdown::status(&api.cluster.view().state))
+    Json(crate::shutdown::status(&api.cluster.view().state))
 }
 
 /// Begins to shut down all guests and detach all volumes. A repetition can only shorten the time, or add `power_off` or `stay`.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
-use unibody_client::vm_host::{VmAct, VmChange, VmVolume, not_served};
+use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
 use unibody_client::vms::{Inserted, Insertion};
 use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, Refused, Role, VmSpec};
 
@@ -23,6 +23,7 @@ use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::status;
 use crate::cluster::handle::volumes::attach;
 use crate::failure::{Failure, bad_request, conflict, name_of, unavailable};
+use crate::vm_host::not_served;
 use crate::volumes::snapshots::perform;
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.

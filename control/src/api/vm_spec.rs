@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use unibody_client::api::VmDefinition;
-use unibody_client::vm_host::NicLink;
+use unibody_client::vm_control::NicLink;
 use unibody_state::{DefinitionDigest, EventKind, Replaces, Role};
 use unibody_vmm_adapter::VmSpec;
 

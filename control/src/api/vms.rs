@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
-use unibody_client::vm_host::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
+use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
 use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{

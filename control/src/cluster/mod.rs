@@ -4,7 +4,6 @@
 //! * `leader`: the work of the leader for the whole cluster: failover, evacuation and rebalancing
 //! * `handle`: how requests and background loops read and change the cluster, and ask its nodes
 //! * `handover`: what a node's process leaves to the next one
-//! * `shutdown`: the times and decisions of a shutdown of all nodes
 //! * `config`: the configuration of a node
 
 mod config;
@@ -13,7 +12,6 @@ pub(crate) mod handle;
 mod handover;
 pub(crate) mod leader;
 mod member;
-pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +21,8 @@ pub use error::AgentError;
 pub use handover::{Formats, Handover};
 pub(crate) use leader::{DiskReport, Reports, older_copies};
 pub use member::{Member, MemberHandle};
-pub use shutdown::UNIT_ENV;
+
+pub use crate::shutdown::UNIT_ENV;
 
 /// Most commands in one entry of the log. Raft remembers the outcomes of a fixed number of commands, which is enough
 /// for a few entries of this size.

@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc};
-use unibody_client::vm_host::VmConsole;
 
 use super::Relay;
 use crate::failure::{Failure, conflict};
+use crate::vm_host::VmConsole;
 
 /// Bytes of earlier output that a new viewer gets.
 const HISTORY: usize = 64 << 10;

@@ -27,12 +27,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use unibody_client::api::ErrorCode;
 use unibody_client::connection::{Credentials, Security, describe};
-use unibody_client::vm_host::VmHost;
 use unibody_state::{Nic, NodeId, State};
 
 use crate::failure::{Failure, conflict, name_of, unavailable};
 use crate::state_store::View;
 use crate::stream::{self, Duplex, PASSED_ON};
+use crate::vm_host::VmHost;
 
 /// Most streams of users with the token, at each node.
 const STREAMS_MAX: usize = 256;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
 use unibody_client::api::NewVolume;
+use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
 use unibody_client::{Serving, Target};
 use unibody_state::is_name;
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use crate::caller::Caller;
-use crate::host::without_inserted;
 use crate::snapshot_reader::doubt;
 
 /// Most names that one command makes.

@@ -6,7 +6,7 @@
 //!
 //! * jobs: `volumes`, `clones`, `image`, `backup`, `guest_files`, `vm`, `drill`, `upgrade`
 //! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `space`, `snapshot_reader`, `load`
-//! * `host`: runs the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
+//! * `worker`: reads and writes volumes for the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
 
 mod allocation;
 pub mod backup;
@@ -14,7 +14,6 @@ mod caller;
 pub mod clones;
 pub mod drill;
 pub mod guest_files;
-pub mod host;
 pub mod image;
 pub mod load;
 mod nbd;
@@ -25,6 +24,7 @@ pub mod upgrade;
 pub mod vm;
 pub mod volume_io;
 pub mod volumes;
+pub mod worker;
 
 use std::time::{Duration, SystemTime};
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use unibody_client::standby::{StandbyAction, StandbySummary, StandbyWork};
 use unibody_client::tasks::Work;
 use unibody_client::text::size;
-use unibody_client::vm_host::SECONDS_MAX;
+use unibody_client::vm_control::SECONDS_MAX;
 use unibody_client::{Client, Target};
 use unibody_jobs::backup::Access;
 use unibody_jobs::local_time;

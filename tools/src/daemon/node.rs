@@ -14,7 +14,7 @@ use unibody_control::api;
 use unibody_control::cluster::{Member, MemberHandle, NodeConfig};
 use unibody_control::raft::Start;
 use unibody_control::trust::{JOIN_TOKEN_HOURS, JoinToken};
-use unibody_jobs::host::Host;
+use unibody_control::vms::host::Host;
 use unibody_vmm_adapter::RuntimeRoot;
 
 use super::{in_place, ready, systemd};

@@ -10,9 +10,9 @@ use std::sync::Once;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use unibody_client::vm_host::VmHost;
 use unibody_control::cluster::UNIT_ENV;
-use unibody_jobs::host::{Host, Scopes};
+use unibody_control::vm_host::VmHost;
+use unibody_control::vms::host::{Host, Scopes};
 use unibody_vmm_adapter::VmSpec;
 
 /// While this file exists, a stop of the service shuts the guests down too. The removal of the package uses it.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Subcommand;
-use unibody_jobs::host::worker;
+use unibody_jobs::worker;
 
 /// The task of a worker.
 #[derive(Subcommand)]
@@ -32,7 +32,7 @@ pub(crate) fn run(task: Task) -> Result<()> {
     let answer = match task {
         Task::Cdrom { volume } => return worker::run_drive(&volume, false, end_with_input),
         Task::Disk { volume } => return worker::run_drive(&volume, true, end_with_input),
-        Task::NeedsBios { volume } => end_with_input().and_then(|()| worker::run_needs_bios(&volume)),
+        Task::NeedsBios { volume } => end_with_input().and_then(|()| worker::needs_bios(&volume)),
         Task::Variables { job } => end_with_input().and_then(|()| worker::run_variables(&job)),
     };
     answer.map(|answer| println!("{answer}"))

@@ -51,7 +51,7 @@ fn vmm() -> Finding {
 }
 
 fn huge_pages() -> Finding {
-    match unibody_jobs::host::small_pages() {
+    match unibody_control::vms::host::small_pages() {
         Some(why) => Finding::problem("huge-pages", why),
         None => Finding::ok("huge-pages", "they are not turned off for shared memory"),
     }

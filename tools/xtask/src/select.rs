@@ -58,7 +58,7 @@ const AFFECTED: &[(&str, &[&[&str]])] = &[
     ),
     ("dataplane/src/", &[&["unibody-dataplane"], STORED, SEEDS]),
     ("docs/formats/", &[&["unibody-control api::tests::"]]),
-    ("docs/using/vms.md", &[&["unibody-jobs host::"]]),
+    ("docs/using/vms.md", &[&["unibody-control vms::host::"]]),
     (
         "docs/using/backup.md",
         &[&["unibody-tools::program node::backup::a_run_reads_only"]],

@@ -51,7 +51,7 @@ const NOT_BASIC: &[&str] = &[
     "unibody-control disks::format::tests::a_file_system_is_refused",
     "unibody-dataplane shard::tests::cost::",
     "unibody-dataplane store::tests::crash::crashes_and_closes_over_many_boots",
-    "unibody-jobs host::tests::a_machine_says",
+    "unibody-control vms::host::tests::a_machine_says",
     "unibody-jobs image::children::",
     "unibody-vmm-adapter jail::",
 ];

@@ -9,7 +9,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibody_client::vm_host::{NicLink, NicNeed, VmAct, VmChange, VmHost, VmNeeds, VmNic};
+use unibody_client::vm_control::{NicLink, NicNeed, VmAct, VmChange, VmNeeds};
+
+use crate::vm_host::{VmHost, VmNic};
 
 /// A running VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::thread::Scope;
 
-use unibody_client::vm_host::VmAct;
+use unibody_client::vm_control::VmAct;
 
 use super::*;
 
@@ -86,7 +86,7 @@ fn starting_and_stopping_a_vm_does_not_change_its_definition() {
 /// A node of an earlier release would not start a VM with a long name.
 #[test]
 fn long_names_are_refused_until_all_nodes_accept_them() {
-    use unibody_client::vm_host::VmNeeds;
+    use unibody_client::vm_control::VmNeeds;
 
     use crate::api::vms::check_names;
     let name = |bytes| "n".repeat(bytes);

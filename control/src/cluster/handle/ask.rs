@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::NodeStatus;
-use unibody_client::vm_host::VmAct;
+use unibody_client::vm_control::VmAct;
 use unibody_state::{FORMAT_WITH_VOLUME_REQUEST, NodeId, State};
 
 use super::ClusterHandle;

@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use unibody_client::connection::Credentials;
-use unibody_client::vm_host::VmHost;
 use unibody_state::{Attempt, NodeId};
 
 use super::MemberHandle;
 use crate::access::Keys;
 use crate::raft::Cluster;
 use crate::trust::{ClusterSecret, Derived};
+use crate::vm_host::VmHost;
 
 /// The cluster as this node sees it. A clone is cheap.
 #[derive(Clone)]

@@ -31,8 +31,9 @@ pub(crate) use reports::{DiskReport, Reports, older_copies};
 use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
 use unibody_state::{Command, Disk, NodeId, Refused, State};
 
-use super::{COMMANDS_PER_ENTRY, shutdown};
+use super::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, LEASE, LEASE_MARGIN, ProposeError};
+use crate::shutdown;
 use crate::spawn::spawn;
 use crate::state_store::{Follower, View};
 

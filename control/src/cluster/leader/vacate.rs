@@ -1,7 +1,6 @@
 //! Takes VMs off nodes that are drained or in maintenance, one at a time and the smallest first. A VM is moved alive, and
 //! shut down only if that keeps failing for a reason that a new start would not have.
 
-use unibody_client::vm_host::{LACKS_MEMORY, NEEDS_UPGRADE};
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
     Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId,
@@ -9,6 +8,7 @@ use unibody_state::{
 };
 
 use super::fit::VmPlacer;
+use crate::vm_host::{LACKS_MEMORY, NEEDS_UPGRADE};
 
 /// Moves that are tried before a VM is shut down. Each may pause the guest twice as long as the one before.
 const ATTEMPTS: u32 = 3;

@@ -1,32 +1,21 @@
 //! The inputs that a member has besides those of its agent, and the handle with which other threads send requests.
 
-use std::collections::BTreeMap;
-
 use tokio::sync::oneshot;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
 use unibody_client::status::NodeStatus;
 
 use crate::agent::Mailbox;
-use crate::agent::volumes::Volumes;
 use crate::stream::Duplex;
-
-/// The VMs that run on this node. Each has the number of the placement for which it was started, if that is known.
-pub(crate) type Running = BTreeMap<String, Option<u32>>;
+use crate::vms;
 
 /// A result or a request that the agent's thread handles.
 pub(super) enum Input {
-    /// Work has ended that has no result.
-    Done,
-    /// The result of work on a VM.
-    VmWorkDone(String, Result<(), String>),
-    /// The VMs that run on this machine, and those of them that have the note of a move.
-    VmsListed(Result<(Running, Vec<String>), String>),
+    /// A result or a request of the work on VMs.
+    Vms(vms::Input),
     /// A request of a user or of another node.
     Request(LocalRequest, oneshot::Sender<LocalAnswer>),
     /// Like [`LocalRequest::Status`], for callers in this process.
     Status(oneshot::Sender<NodeStatus>),
-    /// Another thread looks at the volumes, or at their exports.
-    Volumes(Box<dyn FnOnce(&mut Volumes) + Send>),
     /// The source of a VM's move with this number has opened its stream.
     Arrival(String, u32, Box<dyn Duplex>),
     /// The outcome of the preparation of a restart in place.

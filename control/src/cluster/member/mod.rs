@@ -5,8 +5,6 @@
 //! * `raft_store`: Raft as the agent's state store; `lease`: renews the lease
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`, `links`: links to the
 //!   disks of other nodes
-//! * `vm_controller`: starts and ends VMs, by `vm_wishes`; `vm_nics`: their taps; `lacks`: what the node lacks for them
-//! * `placed`: the placements of the VMs that run; `start_order`: which start first; `migration`: moves them
 //! * `shut_down`: the clean shutdown; `restart`: the restart in place
 //!
 //! Invariants:
@@ -15,27 +13,17 @@
 //! * Until its first lease, a process may know only an old state. It opens no disk and leaves VMs alone until then:
 //!   according to the newest state, a disk may have lost data, and a VM may have been placed on this node.
 
-mod context;
-mod host_volumes;
 mod input;
-mod lacks;
 mod lease;
 mod links;
 mod listener;
-mod migration;
 mod peers;
-mod placed;
 mod raft_store;
 mod reach;
 mod requests;
 mod restart;
 mod shut_down;
 mod snapshots;
-mod start_order;
-mod turns;
-mod vm_controller;
-mod vm_nics;
-mod vm_wishes;
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -43,31 +31,29 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use context::Context;
 use input::Input;
 pub use input::MemberHandle;
-use lacks::{Check, Checker};
 use links::Links;
 use listener::Services;
 use peers::Peers;
 use raft_store::RaftStore;
 use restart::Restart;
 use unibody_client::Client;
-use unibody_client::vm_host::VmHost;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::plane::Plane;
-
 use unibody_state::State;
-use vm_controller::VmController;
 
 use super::leader::{self, Reports};
-use super::{AgentError, Handover, NodeConfig, shutdown};
-use crate::agent::{Agent, Cause, Setup, Turn};
+use super::{AgentError, Handover, NodeConfig};
+use crate::agent::{Agent, Cause, Mailbox, Setup, Turn};
 use crate::error::NodeError;
 use crate::network::Networks;
 use crate::raft::{Cluster, ClusterError, Lease, Options, Start};
+use crate::shutdown;
 use crate::state_store::Follower;
+use crate::vm_host::VmHost;
+use crate::vms::{self, Check, Checker, Context, VmController};
 use crate::volumes::backups::Runs;
 
 /// Pause between two ticks, in which the agent does what depends on time.
@@ -90,6 +76,7 @@ pub struct Member {
     checker: Checker,
     peers: Peers,
     links: Arc<Links>,
+    mailbox: Mailbox<Input>,
     inputs: mpsc::Receiver<Input>,
     leases: mpsc::Receiver<Lease>,
     runtime: Option<tokio::runtime::Runtime>,
@@ -210,7 +197,7 @@ impl Member {
                 cluster,
                 store: Arc::clone(&agent.context.store),
                 networks,
-                inputs: mailbox,
+                inputs: mailbox.map(Input::Vms),
                 client,
                 runtime: runtime.handle().clone(),
                 faults: config.faults,
@@ -222,6 +209,7 @@ impl Member {
             checker,
             peers: Peers::new(),
             links,
+            mailbox,
             inputs,
             leases,
             runtime: Some(runtime),
@@ -252,7 +240,7 @@ impl Member {
             let notices = self.agent.notices.clone();
             self.context.spawn_or_abort("power", move || {
                 notices.set("power", power_off().err());
-                Input::Done
+                vms::Input::Done
             });
         }
     }
@@ -264,7 +252,7 @@ impl Member {
 
     /// The handle with which other threads send requests to the node.
     pub fn handle(&self) -> MemberHandle {
-        MemberHandle(self.context.inputs.clone())
+        MemberHandle(self.mailbox.clone())
     }
 
     /// The node's member of the Raft cluster.
@@ -352,17 +340,19 @@ impl Member {
                                 return Ok(Some(handover));
                             }
                         }
-                        Ok(Input::Volumes(ask)) => {
+                        Ok(Input::Vms(vms::Input::Volumes(ask))) => {
                             ask(&mut self.agent.volumes);
                             continue;
                         }
                         Ok(Input::Arrival(name, number, stream)) => self.vms.arrive(name, number, stream),
-                        Ok(Input::VmWorkDone(name, outcome)) => self.vms.work_done(&name, outcome),
-                        Ok(Input::VmsListed(running)) => self.vms.listed(running),
+                        Ok(Input::Vms(vms::Input::VmWorkDone(name, outcome))) => {
+                            self.vms.work_done(&name, outcome)
+                        }
+                        Ok(Input::Vms(vms::Input::VmsListed(running))) => self.vms.listed(running),
                         Ok(Input::Request(request, reply)) => self.request(request, reply),
                         // The caller may have stopped waiting.
                         Ok(Input::Status(reply)) => drop(reply.send(self.status())),
-                        Ok(Input::Done) | Err(_) => {}
+                        Ok(Input::Vms(vms::Input::Done)) | Err(_) => {}
                     }
                     Cause::Input
                 }

@@ -7,16 +7,15 @@ use tokio::sync::oneshot::Sender;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
 use unibody_client::status::NodeStatus;
 use unibody_client::text::chain;
-use unibody_client::vm_host::VmAct;
+use unibody_client::vm_control::VmAct;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 
-use super::lacks::Check;
-use super::vm_controller::UserRequest;
 use super::{Member, restart};
 use crate::agent::{Agent, Cause};
 use crate::disks::wait_until_released;
 use crate::error::NodeError;
 use crate::spawn::spawn_or_abort;
+use crate::vms::{Check, UserRequest};
 
 fn value(answer: impl serde::Serialize) -> Result<Value, NodeError> {
     serde_json::to_value(answer).map_err(|error| NodeError::Wrong(error.to_string()))

@@ -156,8 +156,8 @@ impl Member {
             exports.iter().for_each(Handle::shed_page_tables);
             Ok(())
         };
-        self.context
-            .spawn_or_abort("restart", move || Input::RestartPrepared(prepare()));
+        let mailbox = self.mailbox.clone();
+        crate::spawn::spawn_or_abort("restart", move || mailbox.send(Input::RestartPrepared(prepare())));
         Ok(())
     }
 

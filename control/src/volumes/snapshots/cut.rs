@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use unibody_client::vm_host::Quiesced;
 use unibody_dataplane::ids::{Generation, Version, VolumeId, VolumeIndex};
 use unibody_dataplane::plane::{CutError, Cutter, Plane};
 use unibody_state::{Command, Named, Part, Point, Purpose, Refused, SnapshotCommand};
 
 use crate::random::random;
+use crate::vm_host::Quiesced;
 
 /// How long the writes before a cut may take to become durable.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(20);

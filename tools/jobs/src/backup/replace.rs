@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_client::Target;
+use unibody_client::definition::spec_of;
 use unibody_client::snapshots::Kind;
 use unibody_client::vms::RestoreStep;
 use unibody_state::{FORMAT_WITH_GUESTS, require_format};
@@ -19,8 +20,8 @@ use super::manifest::{DEFINITION, Disk, PIECE};
 use super::overwrite::{self, Local, Traffic};
 use super::repository::{Files, Index};
 use crate::caller::Caller;
+use crate::space;
 use crate::volume_io::Client;
-use crate::{host, space};
 
 /// How long the snapshot is kept, days.
 const SNAPSHOT_DAYS: u32 = 7;
@@ -85,7 +86,7 @@ pub(super) fn run(
     let client = target.cluster()?;
     require_format(client.status()?.format, FORMAT_WITH_GUESTS).map_err(anyhow::Error::msg)?;
     let (detail, writable) = (client.vm(name)?, target.snapshots(Kind::Vm, name)?.volumes);
-    let (vm, now) = (detail.summary, host::spec_of(&detail.definition)?);
+    let (vm, now) = (detail.summary, spec_of(&detail.definition)?);
     let then = VmSpec::parse_unplaced(&String::from_utf8(index.read(files, DEFINITION)?)?)?;
     ensure!(
         !vm.protected,

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::Target;
+use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
 use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
 
@@ -15,8 +16,8 @@ use super::pieces::{Transfer, plan};
 use super::repository::{Backup, Label, NewBackup, Repository, Writer};
 use super::watch;
 use crate::caller::Caller;
+use crate::image;
 use crate::snapshot_reader::Reader;
-use crate::{host, image};
 
 /// How long the snapshot of a backup waits for the next one, seconds.
 const SNAPSHOT_SECONDS: u32 = 35 * 24 * 3600;
@@ -105,7 +106,7 @@ pub(super) fn definition(target: &Target, name: &str) -> Result<(String, BTreeSe
         .ok()
         .context("only the VMs of a cluster can be backed up")?;
     let detail = client.vm(name)?;
-    let mut spec = host::without_inserted(&detail.definition, target)?;
+    let mut spec = without_inserted(&detail.definition, target)?;
     for (nic, assigned) in spec.networks.iter_mut().zip(detail.summary.nics) {
         nic.mac = nic.mac.take().or(assigned.mac);
     }

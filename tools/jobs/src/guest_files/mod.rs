@@ -16,6 +16,7 @@ use anyhow::{Context, Result, ensure};
 pub use browser::Browser;
 use fish::{Fish, Homes};
 use unibody_client::Target;
+use unibody_client::definition::spec_of;
 use unibody_client::guest_files::FileSource;
 use unibody_client::snapshots::Kind;
 
@@ -23,7 +24,7 @@ use crate::backup::reader::BackupReader;
 use crate::backup::{Access, is_vm};
 use crate::caller::Caller;
 use crate::snapshot_reader::{self, Reader};
-use crate::{host, image, nbd};
+use crate::{image, nbd};
 
 /// The size of a disk, and what reads it into a buffer of zeros.
 type Disk<'a> = (u64, Box<dyn FnMut(u64, &mut [u8]) -> Result<()> + Send + 'a>);
@@ -37,7 +38,7 @@ fn open_snapshot<'a>(
         true => (
             Kind::Vm,
             Vec::from_iter(
-                host::spec_of(&target.cluster()?.vm(name)?.definition)?
+                spec_of(&target.cluster()?.vm(name)?.definition)?
                     .volumes
                     .into_iter()
                     .map(|disk| disk.name),

@@ -12,10 +12,10 @@ use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, Publish, SpecError, VmSpec};
 
 use crate::caller::Caller;
-use crate::host::{self, VARIABLES_BYTES};
 use crate::image::{Format, Import, Origin};
 use crate::space::{Data, Space};
 use crate::volumes::{default_code, explain_layout, fill};
+use crate::worker::VARIABLES_BYTES;
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
 const MACHINE_BYTES: usize = 64;
@@ -334,7 +334,7 @@ pub fn check(definition: &str) -> Result<u32> {
         };
         bail!("{flag}: {problem}");
     }
-    let (needs, kept) = host::check(definition).map_err(anyhow::Error::msg)?;
+    let (needs, kept) = unibody_client::definition::check(definition).map_err(anyhow::Error::msg)?;
     if kept.len() + MACHINE_BYTES > DEFINITION_MAX {
         bail!(
             "the keys and the user data are too long: a VM's definition has {} KiB at most",

@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::Value;
 use unibody_client::Client;
 use unibody_client::local_request::LocalRequest;
-use unibody_client::vm_host::VmAct;
+use unibody_client::vm_control::VmAct;
 
 /// A watch on one VM.
 pub struct Kills<'a> {

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use unibody_client::Client;
 use unibody_client::api::VmDefinition;
 use unibody_client::api::{ErrorCode, Problem};
+use unibody_client::definition::{from_file, spec_of};
 use unibody_client::text::size;
-use unibody_jobs::host;
 use unibody_vmm_adapter::spec::{Bus, Memory, NicModel};
 use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
 
@@ -33,13 +33,13 @@ fn without_sockets(mut spec: VmSpec) -> VmSpec {
 /// The specification of a cluster's VM, and the form in which the cluster keeps it.
 pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
     let detail = client.vm(name)?;
-    Ok((host::spec_of(&detail.definition)?, detail.definition))
+    Ok((spec_of(&detail.definition)?, detail.definition))
 }
 
 /// Defines the VM of a file, and returns its name. If the VM loses volumes, a user at a terminal is asked and a
 /// script is warned, unless `force` is set.
 pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: bool) -> Result<String> {
-    let (name, definition) = host::definition(file, vmm)?;
+    let (name, definition) = from_file(file, vmm)?;
     let new = VmSpec::parse_unplaced(&definition)?;
     let known = client.status()?.vms.into_iter().find(|vm| vm.name == name);
     let mut dropped = known.map(|vm| vm.volumes).unwrap_or_default();
@@ -197,7 +197,7 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         .into_temp_path();
     std::fs::write(&file, old.to_toml()?)?;
     let store = || {
-        let (_, definition) = host::definition(&file, None)?;
+        let (_, definition) = from_file(&file, None)?;
         let new = without_sockets(VmSpec::parse_unplaced(&definition)?);
         ensure!(
             new.name == name,

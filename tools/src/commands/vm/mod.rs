@@ -21,11 +21,11 @@ pub(super) use state::until_started;
 use state::{process_text, until, until_under};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::tasks::VmDeletion;
-use unibody_client::vm_host::VmVolume;
+use unibody_client::vm_control::VmVolume;
 use unibody_client::{Client, Target, segment, text};
 use unibody_control::Stream;
+use unibody_control::vms::host;
 use unibody_jobs::clones::Clones;
-use unibody_jobs::host;
 use unibody_jobs::vm::delete::{self, Deleted};
 use unibody_jobs::vm::kills::Kills;
 use unibody_state::is_name;
@@ -388,7 +388,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             let vmm = vmm_of(root, &name)?;
             let spec = VolumeSpec {
                 socket: std::path::absolute(&socket)?,
-                queues: host::queues(queues, &root.spec(&name)?),
+                queues: unibody_client::definition::queues(queues, &root.spec(&name)?),
                 readonly,
                 ..VolumeSpec::new(&volume)
             };
@@ -453,7 +453,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
         VmCommand::Show { name, toml } => {
             let detail = client.vm(&name)?;
             definition::show(
-                &host::spec_of(&detail.definition)?,
+                &unibody_client::definition::spec_of(&detail.definition)?,
                 &detail.summary.pending,
                 toml,
                 out,
@@ -607,7 +607,7 @@ fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -
     }
     let (adapter, notice) = match vmm.or(named) {
         Some(kind) => (kind.adapter(root.clone()), None),
-        None => choose(root, &spec, host::worker::needs_bios).context(
+        None => choose(root, &spec, host::needs_bios).context(
             "neither Cloud Hypervisor nor QEMU can be used: install one, or name one with --vmm to see why it can not be used",
         )?,
     };

@@ -102,8 +102,9 @@ function checkAdvice(inPageWords, lines, labels) {
       .join('');
   const verb = (line) => line.replaceAll('`', '').split(' ', 3).join(' ');
   const [verbs, views] = [new Set([...lines].map(verb)), sources('src/views')];
-  const crates = ['../../control/src', '../../control/state/src', '../../control/client/src', '../jobs/src'];
-  const advised = crates.flatMap((dir) => sources(dir).match(/`unibody [^`]+`/g));
+  const crates = ['../../control/src', '../../control/state/src', '../jobs/src'].map(sources);
+  const definitions = readFileSync('../../control/client/src/definition.rs', 'utf8');
+  const advised = [...crates, definitions].flatMap((text) => text.match(/`unibody [^`]+`/g));
   assert.ok(advised.length > 100);
   const isWrong = (text) => {
     const place = inPageWords(text);

@@ -62,7 +62,7 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
             .keys
             .site()
             .filter(|_| state.format >= unibody_state::FORMAT_WITH_RECOVERY),
-        shutdown: crate::cluster::shutdown::status(state),
+        shutdown: crate::shutdown::status(state),
         standbys: (state.standbys.iter())
             .map(|(name, one)| standbys::summary(state, name, one, crate::clock::now()))
             .collect(),

@@ -302,12 +302,12 @@ fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_onl
 
 #[test]
 fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
-    stays_after_refusals(unibody_client::vm_host::LACKS_MEMORY);
+    stays_after_refusals(crate::vm_host::LACKS_MEMORY);
 }
 
 #[test]
 fn a_vm_that_older_nodes_cannot_serve_is_not_shut_down() {
-    stays_after_refusals(unibody_client::vm_host::NEEDS_UPGRADE);
+    stays_after_refusals(crate::vm_host::NEEDS_UPGRADE);
 }
 
 fn stays_after_refusals(reason: &str) {

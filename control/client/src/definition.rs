@@ -1,0 +1,326 @@
+//! The definition of a VM, in the form in which a cluster keeps it.
+//!
+//! Nodes of earlier versions refuse unknown keys in `spec`, and ignore those beside it. So `machine` is kept beside it.
+
+use std::path::Path;
+
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use unibody_state::{
+    FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS,
+    Filter, VmLabels, VmRules,
+};
+use unibody_vmm_adapter::guest::BUILT_IN;
+use unibody_vmm_adapter::spec::{Boot, Firmware, Machine, NetworkSpec};
+use unibody_vmm_adapter::{VmSpec, VmmKind, VolumeSpec};
+
+use crate::vm_control::{NicLink, NicNeed, VmChange, VmNeeds};
+use crate::{Target, text};
+
+/// The definition of a VM.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(from = "Kept", into = "Kept")]
+pub struct Definition {
+    /// The VMM that it chooses, if any.
+    pub vmm: Option<VmmKind>,
+    /// All other keys.
+    pub spec: VmSpec,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Kept {
+    vmm: Option<VmmKind>,
+    spec: VmSpec,
+    #[serde(default, skip_serializing_if = "Machine::is_default")]
+    machine: Machine,
+}
+
+impl From<Kept> for Definition {
+    fn from(Kept { vmm, spec, machine }: Kept) -> Self {
+        let spec = VmSpec { machine, ..spec };
+        Definition { vmm, spec }
+    }
+}
+
+impl From<Definition> for Kept {
+    fn from(Definition { vmm, mut spec }: Definition) -> Self {
+        let machine = std::mem::take(&mut spec.machine);
+        Kept { vmm, spec, machine }
+    }
+}
+
+impl Definition {
+    /// Reads the JSON that the control state keeps.
+    pub fn parse(json: &str) -> Result<Self, String> {
+        serde_json::from_str(json).map_err(|error| format!("the VM's definition can not be read: {error}"))
+    }
+
+    /// The values that reach a node's files, devices or ports. All fields are named, so that a new one does not compile until
+    /// it is judged.
+    pub fn privileges(&self) -> Vec<String> {
+        let VmSpec {
+            serial_log,
+            publish,
+            boot,
+            networks,
+            name: _,
+            notes: _,
+            tags: _,
+            protected: _,
+            agent: _,
+            freeze: _,
+            generation_id: _,
+            cdrom_drive: _,
+            vcpus: _,
+            cpu: _,
+            memory: _,
+            accelerator: _,
+            vmm: _,
+            ha: _,
+            nodes: _,
+            apart: _,
+            order: _,
+            balance: _,
+            display: _,
+            free_page_reporting: _,
+            cdroms: _,
+            machine: _,
+            cloud_init: _,
+            volumes: _,
+        } = &self.spec;
+        let Boot {
+            kernel,
+            initramfs,
+            firmware,
+            cmdline: _,
+            uefi: _,
+            variables: _,
+            secure: _,
+            tpm: _,
+            order: _,
+        } = boot;
+        let Firmware {
+            cloud_hypervisor,
+            qemu,
+        } = firmware.clone().unwrap_or_default();
+        let kernel = kernel.clone().filter(|path| path.as_os_str() != BUILT_IN);
+        let files = [
+            ("serial_log", serial_log),
+            ("kernel", &kernel),
+            ("initramfs", initramfs),
+            ("firmware", &cloud_hypervisor),
+            ("firmware", &qemu),
+        ];
+        let mut all: Vec<_> = files
+            .iter()
+            .filter_map(|(key, path)| Some(format!("{key} = {:?}", path.as_ref()?)))
+            .collect();
+        all.extend(
+            publish
+                .iter()
+                .map(|ports| format!("publish = {:?}", String::from(*ports))),
+        );
+        for NetworkSpec {
+            network,
+            tap,
+            mac,
+            vhost,
+            mtu: _,
+            model: _,
+            addresses: _,
+            allow: _,
+        } in networks
+        {
+            // It opens code of the kernel to the guest.
+            all.extend(vhost.then(|| "vhost = true".to_owned()));
+            all.extend((!tap.is_empty()).then(|| format!("tap = {tap:?}")));
+            all.extend(
+                mac.iter()
+                    .map(|mac| format!("mac = {mac:?} in {}", network.as_ref().unwrap_or(tap))),
+            );
+        }
+        all
+    }
+
+    /// Applies a change. Returns the same as [`Definition::to_json`].
+    pub fn amend(mut self, change: &VmChange) -> Result<(VmNeeds, String), String> {
+        let (before, spec) = (self.spec.clone(), &mut self.spec);
+        match change {
+            VmChange::Vmm(name) => self.vmm = Some(name.parse()?),
+            VmChange::AddVolume(volume) => spec.volumes.push(VolumeSpec {
+                queues: queues(volume.queues, &before),
+                readonly: volume.readonly,
+                ..VolumeSpec::new(&volume.volume)
+            }),
+            VmChange::RemoveVolume(name) if spec.boot.variables.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) if spec.boot.tpm.as_ref() == Some(name) => {
+                return Err(format!(
+                    "volume {name} keeps the VM's TPM: to give that up, remove `tpm` with `unibody vm edit`"
+                ));
+            }
+            VmChange::RemoveVolume(name) => {
+                spec.volumes.retain(|volume| volume.name != *name);
+                spec.cdroms.retain(|cdrom| cdrom != name);
+            }
+            VmChange::Insert(..) if self.vmm == Some(VmmKind::CloudHypervisor) => {
+                return Err(format!(
+                    "Cloud Hypervisor has no CD-ROM drive: first run `unibody vm swap {} --to qemu`",
+                    spec.name
+                ));
+            }
+            VmChange::Insert(volume, keeps_all) => {
+                spec.cdroms.pop_if(|_| !keeps_all);
+                spec.cdroms.push(volume.clone());
+            }
+            VmChange::Rename(_)
+                if spec.boot.uefi
+                    && spec.boot.variables.is_none()
+                    && self.vmm != Some(VmmKind::CloudHypervisor) =>
+            {
+                return Err(format!(
+                    "VM {0} would lose its UEFI variables, which its node keeps under its name: name a new volume of 4M in `boot.variables` with `unibody vm edit {0}`, and start it once",
+                    spec.name
+                ));
+            }
+            VmChange::Rename(name) => {
+                // The guest keeps its host name.
+                if let Some(cloud_init) = &mut spec.cloud_init {
+                    cloud_init.hostname.get_or_insert_with(|| before.name.clone());
+                }
+                spec.name.clone_from(name);
+            }
+        }
+        spec.follow(&before);
+        spec.unplace();
+        spec.check().map_err(|error| text::chain(&error))?;
+        self.to_json()
+    }
+
+    /// What the VM needs, and the definition as JSON.
+    pub fn to_json(&self) -> Result<(VmNeeds, String), String> {
+        let spec = &self.spec;
+        let nic = |nic: &NetworkSpec| {
+            Ok(NicNeed {
+                link: match &nic.network {
+                    Some(network) => NicLink::Network(network.clone()),
+                    None => NicLink::Tap(nic.tap.clone()),
+                },
+                mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
+                filter: Filter::parse(&nic.addresses, nic.allow.as_deref())?,
+            })
+        };
+        let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
+        // Nodes with format 6 have no cloud-init, and boot only a kernel or a firmware that the definition names.
+        let has_new_boot =
+            spec.cloud_init.is_some() || spec.boot.kernel.is_none() && spec.boot.firmware.is_none();
+        let rules = VmRules {
+            nodes: spec.nodes.clone(),
+            apart: spec.apart.clone(),
+            order: spec.order,
+            stays: !spec.balance,
+        };
+        let is_filtered = |nic: &NetworkSpec| !nic.addresses.is_empty() || nic.allow.is_some();
+        if let Some(key) = spec
+            .emulated_key()
+            .filter(|_| self.vmm == Some(VmmKind::CloudHypervisor))
+        {
+            return Err(format!(
+                "`{key}` needs QEMU: remove it, or do not choose Cloud Hypervisor"
+            ));
+        }
+        let labels = VmLabels {
+            tags: spec.tags.clone(),
+            protected: spec.protected,
+        };
+        let has_new_device =
+            spec.emulated_key().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
+        let formats = [
+            (
+                FORMAT_WITH_GUESTS,
+                has_new_device || !spec.freeze || !spec.notes.is_empty() || labels != VmLabels::default(),
+            ),
+            (
+                FORMAT_WITH_FILTERS,
+                spec.free_page_reporting || spec.networks.iter().any(|nic| nic.vhost || is_filtered(nic)),
+            ),
+            (
+                FORMAT_WITH_MIGRATION,
+                spec.cpu.is_some() || rules != VmRules::default(),
+            ),
+            (
+                FORMAT_WITH_NETWORKS,
+                spec.cluster_key().is_some() || !spec.ha || spec.display || has_mtu || has_new_boot,
+            ),
+        ];
+        let format = formats.into_iter().find(|(_, is_needed)| *is_needed);
+        let needs = VmNeeds {
+            name: spec.name.clone(),
+            memory: spec.memory.0,
+            volumes: spec.volume_names().cloned().collect(),
+            nics: spec.networks.iter().map(nic).collect::<Result<_, String>>()?,
+            publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
+            ha: spec.ha,
+            format: format.map_or(FORMAT_OLDEST, |(format, _)| format),
+            rules,
+            labels,
+        };
+        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
+        Ok((needs, text))
+    }
+}
+
+/// The number of virtqueues for another volume of a VM: the requested one, otherwise the largest of its other volumes.
+pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
+    let most = spec.volumes.iter().map(|volume| volume.queues).max();
+    asked.or(most).unwrap_or(1)
+}
+
+/// The same as [`spec_of`], without the images that `vm insert` has put in. They are no part of backups and clones.
+pub fn without_inserted(definition: &serde_json::Value, target: &Target) -> anyhow::Result<VmSpec> {
+    let mut spec = spec_of(definition)?;
+    let volumes = if spec.cdroms.is_empty() {
+        Vec::new()
+    } else {
+        target.volumes()?
+    };
+    for volume in volumes
+        .iter()
+        .filter(|volume| volume.past.as_ref().is_some_and(|past| past.temporary))
+    {
+        spec.cdroms.retain(|cdrom| *cdrom != volume.name);
+    }
+    Ok(spec)
+}
+
+/// The specification in a definition as the API returns it. Its volumes have no sockets.
+pub fn spec_of(definition: &serde_json::Value) -> anyhow::Result<VmSpec> {
+    let Definition { vmm, mut spec } = Definition::deserialize(definition)
+        .context("the VM's definition can not be read: use the version of the program that the nodes run")?;
+    spec.volumes.iter_mut().for_each(|volume| volume.socket.clear());
+    Ok(VmSpec { vmm, ..spec })
+}
+
+/// Reads a definition from a file. Returns the VM's name, and the text with the chosen VMM in it, which nodes of all
+/// versions understand. Errors name the file and the line.
+pub fn from_file(path: &Path, vmm: Option<VmmKind>) -> anyhow::Result<(String, String)> {
+    let text = text::read_file(path)?;
+    let spec = VmSpec::parse_unplaced(&text)
+        .with_context(|| format!("{} is not the specification of a VM in a cluster", path.display()))?;
+    let Some(vmm) = vmm else {
+        return Ok((spec.name, text));
+    };
+    let mut table: toml::Table = toml::from_str(&text)?;
+    table.insert("vmm".into(), vmm.to_string().into());
+    Ok((spec.name, toml::to_string(&table)?))
+}
+
+/// Parses a definition as users write it. Returns the same as [`Definition::to_json`].
+pub fn check(text: &str) -> Result<(VmNeeds, String), String> {
+    let mut spec = VmSpec::parse_unplaced(text).map_err(|error| text::chain(&error))?;
+    let vmm = spec.vmm.take();
+    Definition { vmm, spec }.to_json()
+}
