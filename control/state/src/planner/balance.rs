@@ -47,7 +47,7 @@ pub struct DiskUsage {
 }
 
 /// A disk counts as full above the first percentage, until it is below the second.
-pub const FULL: (u64, u64) = (85, 82);
+pub const FULL: (u64, u64) = (crate::FULL_PERCENT, 82);
 /// A disk counts as crowded above the first percentage, until it is below the second.
 pub const CROWDED: (u64, u64) = (95, 90);
 

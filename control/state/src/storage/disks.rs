@@ -14,7 +14,7 @@ use crate::{Applied, Disk, NodeId, Refused, Replica, ReplicaState, State};
 /// Limit on the number of disks.
 pub const DISKS_MAX: usize = 1 << 12;
 /// The fill at which a disk counts as full. The rest is left to the writes of guests, so other work must not take it.
-pub const FULL_PERCENT: u64 = crate::planner::balance::FULL.0;
+pub const FULL_PERCENT: u64 = 85;
 /// The fill of a disk from which the snapshots that would expire are deleted early.
 pub const CRITICAL_PERCENT: u64 = 90;
 
