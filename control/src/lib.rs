@@ -9,7 +9,7 @@
 //! * `duties`: its background loops; `relay`: its streams to VMs; `failure`: why a request to it has failed
 //! * `volumes`: requests and background work that both kinds of node have
 //! * `trust`: the secrets and keys of a cluster, and the handshake between its nodes; `unprotected`: what strangers could still use
-//! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `history`: the load over time
+//! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `load_history`: the load over time
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
 mod access;
@@ -27,8 +27,8 @@ mod envelope;
 mod error;
 mod failure;
 pub mod health;
-mod history;
 pub mod ledger;
+mod load_history;
 mod network;
 mod program;
 pub mod raft;

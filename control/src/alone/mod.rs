@@ -5,12 +5,12 @@
 //! it answers. What takes long, such as opening a disk, runs on the client's thread between two such steps.
 //!
 //! * `start`: opens the disks that flags name; `unserved`: retries sockets and volumes that failed at the start
-//! * `socket`: the line protocol; `requests`: its commands, with `disks`, `volumes`, `site` and `status`
+//! * `socket`: the line protocol; `requests`: its commands, with `disks`, `volumes`, `any_node` and `status`
 //! * `upkeep`: moves replicas and rebuilds older disks, which in a cluster the leader does
 
+mod any_node;
 mod disks;
 mod requests;
-mod site;
 mod socket;
 mod start;
 mod status;

@@ -7,7 +7,7 @@ use unibody_state::NodeId;
 
 use super::Api;
 use crate::duties::tasks::Running;
-use crate::history::Loads;
+use crate::load_history::Loads;
 
 const PATH: &str = "/v1/live/node";
 

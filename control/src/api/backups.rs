@@ -11,7 +11,7 @@ use super::{Api, Done, Reply};
 use crate::volumes::backups::perform;
 
 async fn answer(api: Api, request: BackupRequest) -> Reply<Value> {
-    api.perform(move |site| perform(site, request)).await
+    api.perform(move |any_node| perform(any_node, request)).await
 }
 
 async fn done(api: Api, request: BackupRequest) -> Done {

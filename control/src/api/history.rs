@@ -12,7 +12,7 @@ use super::{Api, Reply};
 use crate::clock::now;
 use crate::duties::history::lock;
 use crate::failure::{bad_request, name_of};
-use crate::history::{COARSE, FINE, sum};
+use crate::load_history::{COARSE, FINE, sum};
 use crate::stream::PASSED_ON;
 
 #[derive(Deserialize)]

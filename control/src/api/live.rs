@@ -21,7 +21,7 @@ use super::{Api, Reply, activity, tasks};
 use crate::cluster::handle::status;
 use crate::duties::history;
 use crate::failure::{busy, unavailable};
-use crate::history::{Counts, sum, traffic};
+use crate::load_history::{Counts, sum, traffic};
 
 /// The pause between two samples: at least, and for each volume and VM.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(800), Duration::from_micros(400));

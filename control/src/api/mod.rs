@@ -71,13 +71,13 @@ use unibody_state::Attempt;
 
 use crate::access::Keys;
 use crate::cluster::Member;
-use crate::cluster::handle::{ClusterHandle, site};
+use crate::cluster::handle::{ClusterHandle, any_node};
 use crate::duties::Duties;
 use crate::failure::Failure;
 use crate::relay::Relay;
 use crate::trust::ClusterSecret;
 use crate::vm_host::VmHost;
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 pub use page::PageFiles;
 pub use routes::document;
@@ -143,9 +143,9 @@ impl Api {
     /// Answers with the result of work in `crate::volumes`.
     async fn perform<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&dyn Site) -> Result<T, Failed> + Send + 'static,
+        work: impl FnOnce(&dyn AnyNode) -> Result<T, Failed> + Send + 'static,
     ) -> Reply<T> {
-        site::blocking(self, work).await.map(axum::Json)
+        any_node::blocking(self, work).await.map(axum::Json)
     }
 
     /// Proposes a command, and answers the request with the status 204 and no content.

@@ -46,7 +46,7 @@ pub(super) async fn export_recovery_key(
     State(api): State<Api>,
     OptionalBody(export): OptionalBody<KeyExport>,
 ) -> Reply<ExportedKey> {
-    api.perform(|site| crate::volumes::recovery_key::export(site, export.unwrap_or_default()))
+    api.perform(|any_node| crate::volumes::recovery_key::export(any_node, export.unwrap_or_default()))
         .await
 }
 

@@ -17,7 +17,8 @@ pub(super) async fn set_mirror(
     Path(name): Path<String>,
     JsonBody(new): JsonBody<Copies>,
 ) -> Reply<Vec<String>> {
-    api.perform(move |site| copies::set(site, &name, &new)).await
+    api.perform(move |any_node| copies::set(any_node, &name, &new))
+        .await
 }
 
 /// Changes the code or the classes of a volume, or of all volumes of a VM. Returns the volumes that have changed.
@@ -28,7 +29,7 @@ pub(super) async fn set_layout(
     Path(name): Path<String>,
     JsonBody(change): JsonBody<LayoutChange>,
 ) -> Reply<Vec<String>> {
-    api.perform(move |site| copies::set_layout(site, &name, &change))
+    api.perform(move |any_node| copies::set_layout(any_node, &name, &change))
         .await
 }
 
@@ -40,14 +41,15 @@ pub(super) async fn set_limit(
     Path(name): Path<String>,
     JsonBody(change): JsonBody<LimitChange>,
 ) -> Reply<BTreeMap<String, Rates>> {
-    api.perform(move |site| copies::set_limit(site, &name, &change))
+    api.perform(move |any_node| copies::set_limit(any_node, &name, &change))
         .await
 }
 
 /// How far the bytes of a volume's replicas are compared, and what has differed.
 #[utoipa::path(get, path = "/v1/volumes/{name}/verify", params(("name" = String, Path)), responses((status = 200, body = VerifySummary)))]
 pub(super) async fn verification(State(api): State<Api>, Path(name): Path<String>) -> Reply<VerifySummary> {
-    api.perform(move |site| verify::perform(site, &name, None)).await
+    api.perform(move |any_node| verify::perform(any_node, &name, None))
+        .await
 }
 
 /// Begins to compare the bytes of a volume's replicas, puts saved copies back, or acknowledges what was found.
@@ -57,6 +59,6 @@ pub(super) async fn verify_volume(
     Path(name): Path<String>,
     JsonBody(request): JsonBody<VerifyRequest>,
 ) -> Reply<VerifySummary> {
-    api.perform(move |site| verify::perform(site, &name, Some(&request.action)))
+    api.perform(move |any_node| verify::perform(any_node, &name, Some(&request.action)))
         .await
 }

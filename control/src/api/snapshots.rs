@@ -22,7 +22,7 @@ async fn answer(api: Api, kind: Kind, name: String, action: Action) -> Reply<Val
         api.check_maker(&api.view().await.0.state, &name, false)?;
     }
     let request = SnapshotRequest { kind, name, action };
-    api.perform(move |site| perform(site, &request)).await
+    api.perform(move |any_node| perform(any_node, &request)).await
 }
 
 async fn done(api: Api, kind: Kind, name: String, action: Action) -> Done {

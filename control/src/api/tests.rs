@@ -385,7 +385,7 @@ fn a_late_node_after_a_committed_step_leaves_the_request_undecided() {
             node: api.me,
             on: false,
         };
-        crate::cluster::handle::site::blocking(&api, |site| site.commit(step))
+        crate::cluster::handle::any_node::blocking(&api, |any_node| any_node.commit(step))
             .await
             .unwrap();
         assert_eq!(code(), Some(ErrorCode::Undecided));

@@ -374,7 +374,7 @@ pub(super) async fn insert_image(
         name: image,
         action,
     };
-    drop(api.perform(move |site| perform(site, &clone)).await?);
+    drop(api.perform(move |any_node| perform(any_node, &clone)).await?);
     for old in &view.state.vm(&name)?.spec.volumes {
         if !kept.contains(old) {
             eject(&api, &name, old).await?;

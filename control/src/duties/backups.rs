@@ -11,7 +11,7 @@ use unibody_state::{NodeId, State};
 
 use crate::clock::now;
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::handle::site::ClusterSite;
+use crate::cluster::handle::any_node::ClusterNode;
 use crate::volumes::backups::{Answer, Dispatcher, NoAnswer, Nodes, Processes, Runs};
 use crate::volumes::snapshots::CHORES_INTERVAL;
 
@@ -109,9 +109,9 @@ pub(crate) async fn run(handle: ClusterHandle, runs: Runs) {
                 ("UNIBODY_API", handle.address.clone().into()),
                 ("UNIBODY_TOKEN", token.into()),
             ];
-            let (site, me) = (ClusterSite::new(handle.clone()), handle.me);
+            let (any_node, me) = (ClusterNode::new(handle.clone()), handle.me);
             let step = tokio::task::spawn_blocking(move || {
-                processes.step(&site, Some(me));
+                processes.step(&any_node, Some(me));
                 processes
             });
             processes = step.await.unwrap_or_else(|_| Processes::new(runs.clone()));

@@ -12,7 +12,7 @@ use super::Duties;
 use crate::clock::now;
 use crate::cluster::handle::{ClusterHandle, usage};
 use crate::failure::name_of;
-use crate::history::{COARSE, COUNTERS, Counts, FINE, Loads, Recorder, traffic};
+use crate::load_history::{COARSE, COUNTERS, Counts, FINE, Loads, Recorder, traffic};
 
 /// It may be held while files are read or written, so only threads that may block take it.
 pub(crate) fn lock(recorder: &Mutex<Recorder>) -> MutexGuard<'_, Recorder> {

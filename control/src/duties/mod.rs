@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::cluster::Member;
 use crate::cluster::handle::ClusterHandle;
-use crate::history::{Loads, Recorder};
+use crate::load_history::{Loads, Recorder};
 use crate::relay::{Relay, console, publish};
 
 /// What the loops share with the API.

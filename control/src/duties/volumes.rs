@@ -3,7 +3,7 @@
 use unibody_state::FORMAT_WITH_SNAPSHOTS;
 
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::handle::site::ClusterSite;
+use crate::cluster::handle::any_node::ClusterNode;
 use crate::volumes::snapshots::{CHORES_INTERVAL, Chores};
 use crate::volumes::verify::{self, Keeper};
 
@@ -18,9 +18,9 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
             && view.state.format >= FORMAT_WITH_SNAPSHOTS
             && Chores::are_possible(&view.state)
         {
-            let site = ClusterSite::new(handle.clone());
+            let any_node = ClusterNode::new(handle.clone());
             let round = tokio::task::spawn_blocking(move || {
-                chores.run(&site, crate::clock::now());
+                chores.run(&any_node, crate::clock::now());
                 chores
             });
             chores = round.await.unwrap_or_default();
@@ -32,9 +32,9 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
 pub(crate) async fn verify_replicas(handle: ClusterHandle, mut keeper: Keeper) {
     loop {
         tokio::time::sleep(verify::INTERVAL).await;
-        let (site, view) = (ClusterSite::new(handle.clone()), handle.cluster.view());
+        let (any_node, view) = (ClusterNode::new(handle.clone()), handle.cluster.view());
         let step = tokio::task::spawn_blocking(move || {
-            keeper.step(&site, &view.state);
+            keeper.step(&any_node, &view.state);
             keeper
         });
         let Ok(back) = step.await else { return };

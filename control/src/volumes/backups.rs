@@ -20,7 +20,7 @@ use unibody_state::{
     BackupCommand, BackupJob, BackupRule, BackupRun, BackupSchedule, Backups, Command, Refused,
 };
 
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// How long a schedule waits after a failure, seconds, unless its interval is shorter.
 const RETRY_SECONDS: u64 = 1800;
@@ -32,8 +32,8 @@ const FIRST_IS_LATE: &str = "its first run has not finished in time";
 const WARNINGS_MAX: usize = 10;
 
 /// Carries out a request, and returns its answer.
-pub(crate) fn perform(site: &dyn Site, request: BackupRequest) -> Result<Value, Failed> {
-    let backups = &site.state()?.backups;
+pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<Value, Failed> {
+    let backups = &any_node.state()?.backups;
     let command = match request {
         BackupRequest::Settings => {
             let repositories = backups.repositories.iter();
@@ -57,7 +57,7 @@ pub(crate) fn perform(site: &dyn Site, request: BackupRequest) -> Result<Value, 
         when.check(*keep)?;
         Calendar::new(when).map_err(|why| Refused::Invalid(why.to_string()))?;
     }
-    site.commit(Command::Backups(command)).map(|()| Value::Null)
+    any_node.commit(Command::Backups(command)).map(|()| Value::Null)
 }
 
 /// How many of a schedule's periods have begun since a time. Backups go on if this node lacks their time zone.

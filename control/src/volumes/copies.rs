@@ -13,7 +13,7 @@ use unibody_state::{
 };
 
 use crate::volumes::layout::{check_format, resolve};
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// The volumes of the VM with this name, or the volume.
 fn volumes_of(state: &State, name: &str, is_vm: bool) -> Result<Vec<String>, Refused> {
@@ -72,22 +72,26 @@ fn check_fewer(state: &State, name: &str, mirror: u32) -> Result<(), Refused> {
 }
 
 /// Sets the number of copies. Returns the volumes that have changed. New copies are filled in the background.
-pub(crate) fn set(site: &dyn Site, name: &str, new: &Copies) -> Result<Vec<String>, Failed> {
-    let state = site.state()?;
+pub(crate) fn set(any_node: &dyn AnyNode, name: &str, new: &Copies) -> Result<Vec<String>, Failed> {
+    let state = any_node.state()?;
     require_format(state.format, FORMAT_WITH_VERIFICATION)?;
     if !(1..=MIRROR_MAX).contains(&new.mirror) {
         return Err(Refused::Mirror(new.mirror).into());
     }
-    let mut changes = Changes::new(site, &state);
+    let mut changes = Changes::new(any_node, &state);
     changes.set_copies(name, new)?;
-    changes.commit(site, &state)
+    changes.commit(any_node, &state)
 }
 
 /// Changes layouts. Returns the volumes that have changed. Their data follows in the background.
-pub(crate) fn set_layout(site: &dyn Site, name: &str, change: &LayoutChange) -> Result<Vec<String>, Failed> {
-    let state = site.state()?;
+pub(crate) fn set_layout(
+    any_node: &dyn AnyNode,
+    name: &str,
+    change: &LayoutChange,
+) -> Result<Vec<String>, Failed> {
+    let state = any_node.state()?;
     check_format(&state)?;
-    let mut changes = Changes::new(site, &state);
+    let mut changes = Changes::new(any_node, &state);
     for name in volumes_of(&state, name, change.vm)? {
         let volume = state.volume(&name)?;
         if change.vm && volume.past.image {
@@ -108,18 +112,18 @@ pub(crate) fn set_layout(site: &dyn Site, name: &str, change: &LayoutChange) -> 
         }
         changes.set_copies(&name, &Copies { mirror, vm: false })?;
     }
-    changes.commit(site, &state)
+    changes.commit(any_node, &state)
 }
 
 /// Changes limits. Returns the new ones, by volume.
 pub(crate) fn set_limit(
-    site: &dyn Site,
+    any_node: &dyn AnyNode,
     name: &str,
     change: &LimitChange,
 ) -> Result<BTreeMap<String, Rates>, Failed> {
-    let state = site.state()?;
+    let state = any_node.state()?;
     require_format(state.format, unibody_state::FORMAT_WITH_KEYS)?;
-    let (mut changes, mut rates) = (Changes::new(site, &state), BTreeMap::new());
+    let (mut changes, mut rates) = (Changes::new(any_node, &state), BTreeMap::new());
     for name in volumes_of(&state, name, change.vm)? {
         let volume = state.volume(&name)?;
         // Other VMs read the same image.
@@ -140,7 +144,7 @@ pub(crate) fn set_limit(
         )?;
         rates.insert(name, Rates { iops, bandwidth });
     }
-    changes.commit(site, &state).map(|_| rates)
+    changes.commit(any_node, &state).map(|_| rates)
 }
 
 /// Changes of volumes. All are planned before the first is committed, so that a refusal changes nothing.
@@ -152,10 +156,10 @@ struct Changes {
 }
 
 impl Changes {
-    fn new(site: &dyn Site, state: &Arc<State>) -> Self {
+    fn new(any_node: &dyn AnyNode, state: &Arc<State>) -> Self {
         Changes {
             after: State::clone(state),
-            fills: site.fills(state).into_iter().collect(),
+            fills: any_node.fills(state).into_iter().collect(),
             commands: Vec::new(),
             names: Vec::new(),
         }
@@ -185,7 +189,7 @@ impl Changes {
     }
 
     /// Returns the volumes that have changed.
-    fn commit(self, site: &dyn Site, before: &State) -> Result<Vec<String>, Failed> {
+    fn commit(self, any_node: &dyn AnyNode, before: &State) -> Result<Vec<String>, Failed> {
         let entries = |state: &State, disk| {
             state
                 .volumes
@@ -203,7 +207,7 @@ impl Changes {
         }
         self.commands
             .into_iter()
-            .try_for_each(|command| site.commit(command))?;
+            .try_for_each(|command| any_node.commit(command))?;
         Ok(self.names)
     }
 }

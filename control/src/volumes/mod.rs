@@ -1,4 +1,4 @@
-//! Requests and background work on volumes. A node by itself and a cluster are each a [`Site`], and share all the rest.
+//! Requests and background work on volumes. A node by itself and a cluster are each an [`AnyNode`], and share all the rest.
 
 pub(crate) mod backups;
 pub(crate) mod copies;
@@ -34,7 +34,7 @@ impl From<&str> for Failed {
 }
 
 /// A node by itself or a cluster. The calls block.
-pub(crate) trait Site {
+pub(crate) trait AnyNode {
     /// The newest control state.
     fn state(&self) -> Result<Arc<State>, Failed>;
     /// Commits a command.

@@ -34,7 +34,7 @@ const NO_PIECE: libc::iovec = libc::iovec {
 };
 
 /// The records of an encrypted connection that are being sent.
-struct Sealed {
+struct Encrypted {
     cipher: Cipher,
     buffer: Box<[u8]>,
     unsent: libc::iovec,
@@ -53,7 +53,7 @@ pub struct Batch {
     /// Contents that are too long for `heads`.
     long: Vec<Vec<u8>>,
     message: Box<libc::msghdr>,
-    sealed: Option<Box<Sealed>>,
+    encrypted: Option<Box<Encrypted>>,
 }
 
 // SAFETY: the pointers refer to the batch's own boxes and to request memory, which its owners keep valid on whichever
@@ -81,7 +81,7 @@ impl Batch {
             bytes: 0,
             long: Vec::new(),
             message: Box::new(message),
-            sealed: None,
+            encrypted: None,
         }
     }
 
@@ -89,12 +89,12 @@ impl Batch {
     pub fn begin(&mut self, key: &SessionKey, from_dialer: bool) {
         self.clear();
         self.sequence = Sequence::new(key, from_dialer);
-        self.sealed = None;
+        self.encrypted = None;
     }
 
     /// Encrypts the connection that has just begun.
     pub fn encrypt(&mut self, send: &Direction) {
-        self.sealed = Some(Box::new(Sealed {
+        self.encrypted = Some(Box::new(Encrypted {
             cipher: Cipher::new(send),
             buffer: vec![0; ROOM].into(),
             unsent: NO_PIECE,
@@ -177,17 +177,18 @@ impl Batch {
 
     /// What to send next. On an encrypted connection that may be only a part of the batch.
     pub fn pieces(&mut self) -> &[libc::iovec] {
-        if let Some(mut sealed) = self.sealed.take_if(|sealed| sealed.unsent.iov_len == 0) {
+        if let Some(mut encrypted) = self.encrypted.take_if(|encrypted| encrypted.unsent.iov_len == 0) {
             let mut end = 0;
             while self.gone < self.count && end + SEALED_MAX <= ROOM {
-                let len = self.copy_out(&mut sealed.buffer[end + HEADER..][..CONTENT_MAX]);
-                end += sealed.cipher.seal(&mut sealed.buffer[end..], len);
+                let len = self.copy_out(&mut encrypted.buffer[end + HEADER..][..CONTENT_MAX]);
+                end += encrypted.cipher.seal(&mut encrypted.buffer[end..], len);
             }
-            (sealed.unsent.iov_base, sealed.unsent.iov_len) = (sealed.buffer.as_mut_ptr().cast(), end);
-            self.sealed = Some(sealed);
+            (encrypted.unsent.iov_base, encrypted.unsent.iov_len) =
+                (encrypted.buffer.as_mut_ptr().cast(), end);
+            self.encrypted = Some(encrypted);
         }
-        match &self.sealed {
-            Some(sealed) => std::slice::from_ref(&sealed.unsent),
+        match &self.encrypted {
+            Some(encrypted) => std::slice::from_ref(&encrypted.unsent),
             None => &self.pieces[self.gone..self.count],
         }
     }
@@ -210,9 +211,9 @@ impl Batch {
     /// Records that `bytes` more were sent. Returns true if the batch is complete and no longer refers to any memory.
     /// Otherwise the rest must still be sent.
     pub fn sent(&mut self, mut bytes: usize) -> bool {
-        if let Some(sealed) = &mut self.sealed {
-            advance(&mut sealed.unsent, bytes);
-            if sealed.unsent.iov_len > 0 || self.gone < self.count {
+        if let Some(encrypted) = &mut self.encrypted {
+            advance(&mut encrypted.unsent, bytes);
+            if encrypted.unsent.iov_len > 0 || self.gone < self.count {
                 return false;
             }
         }

@@ -17,7 +17,7 @@ pub(super) struct Sessions {
     pub(super) plane: Arc<Plane>,
     /// The cluster's format has moves, so that no node goes back to a program without them.
     pub(super) has_moves: Arc<AtomicBool>,
-    /// Unset while the export stands by. It is held then.
+    /// Unset while the export is held and waits for its volume.
     pub(super) volume: OnceLock<VolumeIndex>,
 }
 

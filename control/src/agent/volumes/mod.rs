@@ -9,17 +9,17 @@
 //!
 //! * `attachment`: one volume; `slots`: the table of all; `exports`: their sessions in the data plane
 //! * `owner`: the events and proposals of their owners in the data plane; `instance`: when guests must not continue
-//! * `standby`: exports that are there before their volumes, for a VM that arrives or after a restart in place
+//! * `held_exports`: exports that are there before their volumes, for a VM that arrives or after a restart in place
 //! * `avoid`: does without disks behind a bad link; `queries`: what others ask about the volumes
 
 mod attachment;
 mod avoid;
 mod exports;
+mod held_exports;
 mod instance;
 mod owner;
 mod queries;
 mod slots;
-mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 
 use attachment::{Access, Attachment, DetachAction, Renewal, Stage, is_newer, next_detachment};
 use exports::Sessions;
+use held_exports::HeldExport;
 use slots::Slots;
-use standby::Standby;
 use unibody_client::text::chain;
 use unibody_dataplane::frontend::Export;
 use unibody_dataplane::ids::VolumeId;
@@ -53,7 +53,7 @@ pub(crate) struct Volumes {
     /// The pattern for those of each export.
     sessions: Sessions,
     /// Exports that wait for their volumes.
-    standby: BTreeMap<String, Standby>,
+    held_exports: BTreeMap<String, HeldExport>,
     /// The directory of all sockets, in a cluster.
     dir: Option<PathBuf>,
     /// How the volumes of a node by itself are served.
@@ -96,7 +96,7 @@ impl Volumes {
                 has_moves: Arc::default(),
                 volume: Default::default(),
             },
-            standby: BTreeMap::new(),
+            held_exports: BTreeMap::new(),
             dir,
             chosen: BTreeMap::new(),
             attachments: Slots::default(),
@@ -433,9 +433,9 @@ impl Volumes {
         }
         let name = attachment.name.clone();
         if self
-            .standby
+            .held_exports
             .remove(&name)
-            .is_some_and(|standby| standby.join(attachment, record))
+            .is_some_and(|held| held.join(attachment, record))
         {
             return true;
         }
@@ -539,7 +539,11 @@ impl Volumes {
         );
         context.plane.add_volume(index, *config, ups);
         // Not after a move: its source has not flushed, so the seal of a healthy disk may take long.
-        if self.standby.get(name).is_some_and(Standby::has_waiting_guest) {
+        if self
+            .held_exports
+            .get(name)
+            .is_some_and(HeldExport::has_waiting_guest)
+        {
             context.plane.hurry(index);
         }
     }

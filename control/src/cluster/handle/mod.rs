@@ -2,8 +2,9 @@
 //!
 //! * `propose`: reads and changes the control state; `ask`, `peers`: send requests to nodes
 //! * `status`, `usage`, `networks`, `outage`, `placement`, `room`: join the state with what the nodes report
-//! * `volumes`: attaches volumes; `site`: all this for `crate::volumes`
+//! * `volumes`: attaches volumes; `any_node`: all this for `crate::volumes`
 
+pub(crate) mod any_node;
 pub(crate) mod ask;
 pub(crate) mod networks;
 pub(crate) mod outage;
@@ -11,7 +12,6 @@ mod peers;
 pub(crate) mod placement;
 pub(crate) mod propose;
 pub(crate) mod room;
-pub(crate) mod site;
 pub(crate) mod status;
 pub(crate) mod usage;
 pub(crate) mod volumes;

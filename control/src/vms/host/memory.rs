@@ -22,7 +22,7 @@ const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// What the kernel's figure for the available memory does not show. Each entry has the time at which it expires.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct Reservations {
     /// The bytes that new guests, and those that are copied, may come to hold.
     booting: BTreeMap<String, (u64, Instant)>,
     /// Guests that are being restarted.
@@ -36,7 +36,7 @@ struct Before {
     held: u64,
 }
 
-impl Ledger {
+impl Reservations {
     /// Refuses to let a guest take so many more bytes. `held` tells what a guest holds now.
     fn check(
         &mut self,
@@ -92,15 +92,15 @@ impl Host {
         self.pid(name).map_or(0, guest_memory)
     }
 
-    fn check_memory(&self, ledger: &mut Ledger, name: &str, bytes: u64) -> Result<(), String> {
+    fn check_memory(&self, reservations: &mut Reservations, name: &str, bytes: u64) -> Result<(), String> {
         let available = MachineUsage::read(&[]).map_or(u64::MAX, |machine| machine.memory_available);
-        ledger.check(name, bytes, available, |other| self.held(other), Instant::now())
+        reservations.check(name, bytes, available, |other| self.held(other), Instant::now())
     }
 
     /// What a guest may hold soon after its start, unless the machine lacks the memory.
-    fn checked_need(&self, ledger: &mut Ledger, spec: &VmSpec) -> Result<u64, String> {
-        let (bytes, most) = ledger.need(&spec.name, spec.memory.0, Instant::now());
-        let checked = self.check_memory(ledger, &spec.name, bytes);
+    fn checked_need(&self, reservations: &mut Reservations, spec: &VmSpec) -> Result<u64, String> {
+        let (bytes, most) = reservations.need(&spec.name, spec.memory.0, Instant::now());
+        let checked = self.check_memory(reservations, &spec.name, bytes);
         checked
             .map(|()| most)
             .map_err(|why| format!("{why}: stop or move other VMs"))
@@ -113,9 +113,9 @@ impl Host {
 
     /// The same for a guest that does start.
     pub(super) fn admit(&self, spec: &VmSpec) -> Result<(), String> {
-        let mut ledger = lock(&self.memory);
-        let bytes = self.checked_need(&mut ledger, spec)?;
-        ledger
+        let mut reservations = lock(&self.memory);
+        let bytes = self.checked_need(&mut reservations, spec)?;
+        reservations
             .booting
             .insert(spec.name.clone(), (bytes, Instant::now() + BOOT));
         Ok(())
@@ -153,9 +153,9 @@ impl Host {
 
     /// Forgets a guest that has been stopped for good, or has left.
     pub(super) fn release_memory(&self, name: &str) {
-        let mut ledger = lock(&self.memory);
-        ledger.booting.remove(name);
-        ledger.restarting.remove(name);
+        let mut reservations = lock(&self.memory);
+        reservations.booting.remove(name);
+        reservations.restarting.remove(name);
     }
 }
 
@@ -184,14 +184,14 @@ mod tests {
 
     #[test]
     fn booting_guests_count_with_what_they_do_not_hold_yet() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        ledger.booting.insert("a".into(), (8 * GIB, now + BOOT));
-        let mut fits = |name, held, at| ledger.check(name, 4 * GIB, 10 * GIB, |_| held, at).is_ok();
+        let (mut reservations, now) = (Reservations::default(), Instant::now());
+        reservations.booting.insert("a".into(), (8 * GIB, now + BOOT));
+        let mut fits = |name, held, at| reservations.check(name, 4 * GIB, 10 * GIB, |_| held, at).is_ok();
         assert!(!fits("b", GIB, now) && fits("b", 3 * GIB, now));
         assert!(fits("a", 0, now), "a guest does not stand in its own way");
         assert!(fits("b", 0, now + BOOT));
         let [first, later] =
-            [GIB, 2 * GIB].map(|available| ledger.check("b", 4 * GIB, available, |_| 0, now));
+            [GIB, 2 * GIB].map(|available| reservations.check("b", 4 * GIB, available, |_| 0, now));
         assert!(
             first.is_err() && first == later,
             "the reason should not change with each look"
@@ -200,23 +200,23 @@ mod tests {
 
     #[test]
     fn the_claim_of_a_reboot_outlasts_a_slow_shutdown_and_counts_for_one_start() {
-        let (mut ledger, now, timeout) = (Ledger::default(), Instant::now(), 2 * RESTART);
-        ledger.will_restart("a", Before { memory: 16, held: 2 }, timeout, now);
+        let (mut reservations, now, timeout) = (Reservations::default(), Instant::now(), 2 * RESTART);
+        reservations.will_restart("a", Before { memory: 16, held: 2 }, timeout, now);
         let needs = [false, true].map(|has_succeeded| {
-            ledger.start_ended("a", has_succeeded);
-            ledger.need("a", 16, now + timeout).0
+            reservations.start_ended("a", has_succeeded);
+            reservations.need("a", 16, now + timeout).0
         });
         assert_eq!(needs, [0, 16]);
     }
 
     #[test]
     fn a_reboot_needs_only_what_the_guest_gains() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let (mut reservations, now) = (Reservations::default(), Instant::now());
         let before = Before { memory: 16, held: 2 };
-        ledger.will_restart("a", before, Duration::ZERO, now);
+        reservations.will_restart("a", before, Duration::ZERO, now);
         let needs = [(16, now), (20, now), (1, now), (16, now + RESTART)]
-            .map(|(memory, at)| ledger.need("a", memory, at));
+            .map(|(memory, at)| reservations.need("a", memory, at));
         assert_eq!(needs, [(0, 2), (4, 6), (0, 1), (16, 16)]);
-        assert_eq!(ledger.check("a", 0, 0, |_| 0, now), Ok(()));
+        assert_eq!(reservations.check("a", 0, 0, |_| 0, now), Ok(()));
     }
 }

@@ -72,7 +72,7 @@ pub struct Host {
     is_stopping: AtomicBool,
     /// The guests that have lost their VMM in a move.
     frozen: Mutex<BTreeMap<String, Frozen>>,
-    memory: Mutex<memory::Ledger>,
+    memory: Mutex<memory::Reservations>,
     scopes: Scopes,
 }
 

@@ -247,7 +247,7 @@ impl Move<'_> {
         self.context.with_volumes(move |volumes| {
             names
                 .iter()
-                .for_each(|name| volumes.stand_down(&view.state, me, name))
+                .for_each(|name| volumes.end_move(&view.state, me, name))
         });
         self.mover()?
             .end(self.name, runs || resumed.is_some() && !note.is_target())

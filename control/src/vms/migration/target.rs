@@ -107,7 +107,7 @@ impl Move<'_> {
             let socket = poll(|waited| {
                 check(waited)?;
                 let (config, write_back) = (volume.config.clone(), volume.write_back);
-                context.with_volumes(move |volumes| volumes.stand_by(config, write_back))
+                context.with_volumes(move |volumes| volumes.hold_export(config, write_back))
             })?;
             sockets.push((volume.config.name.clone(), socket));
         }

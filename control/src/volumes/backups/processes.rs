@@ -21,7 +21,7 @@ use unibody_state::{
 use super::runs::Runs;
 use super::{LONG_SECONDS, tasks};
 use crate::program::PROGRAM;
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// How long the submission of a task is repeated. It is longer than an election.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,9 +50,9 @@ enum Stage {
     Ended(Option<BackupRun>, bool),
 }
 
-fn failed(site: &dyn Site, order: &BackupOrder, after: Duration, mut error: String) -> Stage {
+fn failed(any_node: &dyn AnyNode, order: &BackupOrder, after: Duration, mut error: String) -> Stage {
     let BackupJob { name, location, .. } = &order.job;
-    site.report(
+    any_node.report(
         name,
         format!("the scheduled backup of {name} to {location} has failed: {error}"),
     );
@@ -73,7 +73,13 @@ fn succeeded(order: &BackupOrder, time: u64, is_unpruned: bool) -> Stage {
 const STOPPED: Stage = Stage::Ended(None, false);
 
 impl Running {
-    fn follow(mut self, site: &dyn Site, state: &State, order: &BackupOrder, is_wanted: bool) -> Stage {
+    fn follow(
+        mut self,
+        any_node: &dyn AnyNode,
+        state: &State,
+        order: &BackupOrder,
+        is_wanted: bool,
+    ) -> Stage {
         let age = self.began.elapsed();
         match self.worker {
             Worker::Task(ref id) => {
@@ -83,7 +89,7 @@ impl Running {
                 match tasks::outcome(task) {
                     _ if !is_wanted => return STOPPED,
                     Some(Ok(is_unpruned)) => return succeeded(order, task.order.time, is_unpruned),
-                    Some(Err(error)) => return failed(site, order, age, error),
+                    Some(Err(error)) => return failed(any_node, order, age, error),
                     None => {}
                 }
             }
@@ -94,7 +100,7 @@ impl Running {
                 };
                 return match outcome {
                     Ok(said) => succeeded(order, order.time, said.trim_ascii() == UNPRUNED.as_bytes()),
-                    Err(error) if input.is_some() => failed(site, order, age, error),
+                    Err(error) if input.is_some() => failed(any_node, order, age, error),
                     Err(_) => STOPPED,
                 };
             }
@@ -102,7 +108,7 @@ impl Running {
         }
         if age.as_secs() > LONG_SECONDS && !std::mem::replace(&mut self.is_reported, true) {
             let BackupJob { name, location, .. } = &order.job;
-            site.report(
+            any_node.report(
                 name,
                 format!("the backup of {name} to {location} has run for a day, and others may wait"),
             );
@@ -134,20 +140,22 @@ impl Processes {
     }
 
     /// Starts, stops and follows runs. It does not wait for one. `member` is this node, if it is in a cluster.
-    pub(crate) fn step(&mut self, site: &dyn Site, member: Option<NodeId>) {
+    pub(crate) fn step(&mut self, any_node: &dyn AnyNode, member: Option<NodeId>) {
         // In this order, the state is not older than an order.
         let orders = self.runs.orders();
-        let Ok(state) = site.state() else { return };
+        let Ok(state) = any_node.state() else { return };
         for order in orders {
             let wanted = self.wanted(&state.backups, &order, member.is_some());
             let stage = match (self.stages.remove(&order.job), wanted) {
-                (Some(Stage::Running(running)), _) => running.follow(site, &state, &order, wanted.is_some()),
+                (Some(Stage::Running(running)), _) => {
+                    running.follow(any_node, &state, &order, wanted.is_some())
+                }
                 (Some(ended @ Stage::Ended(..)), Some(_)) => ended,
                 (Some(Stage::Submitting(since)), Some(schedule)) => {
-                    self.begin(site, &state, (&order, schedule), member, since)
+                    self.begin(any_node, &state, (&order, schedule), member, since)
                 }
                 (None, Some(schedule)) => {
-                    self.begin(site, &state, (&order, schedule), member, Instant::now())
+                    self.begin(any_node, &state, (&order, schedule), member, Instant::now())
                 }
                 // Without a lease, an old outcome could replace that of another node's run.
                 (_, None) => STOPPED,
@@ -155,7 +163,7 @@ impl Processes {
             let commit = |run: &BackupRun| {
                 let (job, run) = (order.job.clone(), run.clone());
                 matches!(
-                    site.commit(Command::Backups(BackupCommand::Ran { job, run })),
+                    any_node.commit(Command::Backups(BackupCommand::Ran { job, run })),
                     Ok(()) | Err(Failed::Refused(_))
                 )
             };
@@ -182,7 +190,7 @@ impl Processes {
 
     fn begin(
         &self,
-        site: &dyn Site,
+        any_node: &dyn AnyNode,
         state: &State,
         (order, schedule): (&BackupOrder, &BackupSchedule),
         member: Option<NodeId>,
@@ -191,7 +199,7 @@ impl Processes {
         let started = match member.filter(|_| state.format >= FORMAT_WITH_BACKUP_RULES) {
             Some(node) => {
                 let (id, submit) = tasks::for_order(state, order, node);
-                match submit.map_or(Ok(()), |command| site.commit(command)) {
+                match submit.map_or(Ok(()), |command| any_node.commit(command)) {
                     Ok(()) => Ok(Worker::Task(id)),
                     // A repetition has no effect if it was committed.
                     Err(Failed::Other(_)) if began.elapsed() < SUBMIT_TIMEOUT => {
@@ -210,7 +218,7 @@ impl Processes {
                 is_reported: false,
                 worker,
             }),
-            Err(why) => failed(site, order, began.elapsed(), why),
+            Err(why) => failed(any_node, order, began.elapsed(), why),
         }
     }
 

@@ -16,7 +16,7 @@ use unibody_state::{
 };
 
 use crate::random::random;
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// The disks that are not in service.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Outage {
 
 /// Carries out a request, if there is one. Returns the plan from before. `outage` was observed after `state`.
 pub(crate) fn perform(
-    site: &dyn Site,
+    any_node: &dyn AnyNode,
     state: &State,
     outage: &Outage,
     name: &str,
@@ -73,7 +73,7 @@ pub(crate) fn perform(
         ));
     }
     let commit = |name: &str, command| {
-        site.commit(Command::Salvage(
+        any_node.commit(Command::Salvage(
             Named {
                 name: name.to_owned(),
                 id: state.volumes[name].id,
@@ -87,7 +87,7 @@ pub(crate) fn perform(
                 name: name.to_owned(),
                 id: volume.id,
             };
-            site.commit(Command::Restored(RestoredCommand::Accept(named, random())))?;
+            any_node.commit(Command::Restored(RestoredCommand::Accept(named, random())))?;
         }
         _ if is_held => return refuse(format!("volume {name} is held back: see `unibody status`")),
         SalvageAction::Serve if open.is_empty() => return refuse(plan.lines.join(" ")),

@@ -12,7 +12,7 @@ use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, St
 
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
-use crate::volumes::Site;
+use crate::volumes::AnyNode;
 
 /// The time that the snapshot of a backup's run gets to be opened.
 const BACKUP_GRACE_SECONDS: u64 = 60;
@@ -148,11 +148,11 @@ impl Chores {
     }
 
     /// Does what is due. What fails is due again at the next call.
-    pub(crate) fn run(&mut self, site: &dyn Site, now: u64) {
-        let Ok(state) = site.state() else { return };
+    pub(crate) fn run(&mut self, any_node: &dyn AnyNode, now: u64) {
+        let Ok(state) = any_node.state() else { return };
         self.failed.retain(|_, time| now.abs_diff(*time) < DAY);
         let started = std::time::Instant::now();
-        let mut chores = due(&state, &site.fills(&state), now);
+        let mut chores = due(&state, &any_node.fills(&state), now);
         // Schedules that fail must not use up the time of the others.
         chores.sort_by_key(|chore| match chore {
             Chore::Take(_, name, _) => self.failed.get(name).copied(),
@@ -162,11 +162,11 @@ impl Chores {
             match chore {
                 Chore::Delete(volume, name, why) => {
                     let subject = volume.name.clone();
-                    if let (Ok(()), Some((disk, fill))) = (delete(site, &state, volume, &name), why) {
-                        site.report(&subject, format!("snapshot {name} of volume {subject} was deleted early, because disk {disk} is {fill} % full"));
+                    if let (Ok(()), Some((disk, fill))) = (delete(any_node, &state, volume, &name), why) {
+                        any_node.report(&subject, format!("snapshot {name} of volume {subject} was deleted early, because disk {disk} is {fill} % full"));
                     }
                 }
-                Chore::DeleteVolume(volume) => drop(site.delete_volume(&volume)),
+                Chore::DeleteVolume(volume) => drop(any_node.delete_volume(&volume)),
                 // Snapshots that wait for disks must not hold up the next deletions.
                 Chore::Take(..) if started.elapsed() > 5 * CHORES_INTERVAL => {}
                 Chore::Take(_, name, _)
@@ -174,7 +174,7 @@ impl Chores {
                         .failed
                         .get(&name)
                         .is_some_and(|time| now.abs_diff(*time) < RETRY_SECONDS) => {}
-                Chore::Take(kind, name, period) => self.take(site, &state, (kind, &name), period, now),
+                Chore::Take(kind, name, period) => self.take(any_node, &state, (kind, &name), period, now),
             }
         }
     }
@@ -182,7 +182,7 @@ impl Chores {
     /// Takes a scheduled snapshot of those volumes of a VM that have the schedule, at one instant.
     fn take(
         &mut self,
-        site: &dyn Site,
+        any_node: &dyn AnyNode,
         state: &Arc<State>,
         (kind, name): (Kind, &str),
         period: Period,
@@ -201,11 +201,11 @@ impl Chores {
         if volumes.is_empty() {
             return;
         }
-        match take(site, state, &volumes, &snapshot, Keep::Scheduled(period)) {
+        match take(any_node, state, &volumes, &snapshot, Keep::Scheduled(period)) {
             Ok(()) => drop(self.failed.remove(name)),
             Err(why) => {
                 self.failed.insert(name.to_owned(), now);
-                site.report(
+                any_node.report(
                     name,
                     format!("the scheduled snapshot {snapshot} of {name} was not taken: {why}"),
                 );

@@ -18,7 +18,7 @@ use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
 use crate::clock::now;
 use crate::random::random;
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// How long a cut is tried again while its volumes are being attached, and the pause between two attempts.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,8 +61,8 @@ pub(super) fn resolve(state: &State, kind: Kind, name: &str) -> Result<Vec<Named
 }
 
 /// Carries out a request, and returns its answer.
-pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Value, Failed> {
-    let state = site.state()?;
+pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Result<Value, Failed> {
+    let state = any_node.state()?;
     let is_for_volume = matches!(
         request.action,
         Action::Changes(..) | Action::Clone(_) | Action::MakeImage | Action::DeleteVolume
@@ -82,16 +82,16 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             .ok_or_else(missing)
     };
     match &request.action {
-        Action::List => return Ok(json!(list(site, &state, &volumes))),
+        Action::List => return Ok(json!(list(any_node, &state, &volumes))),
         Action::Take(new) => {
             let keep = new
                 .seconds
                 .map_or(Keep::Forever, |seconds| Keep::Until(now() + u64::from(seconds)));
-            take(site, &state, &volumes, &new.name, keep)?;
+            take(any_node, &state, &volumes, &new.name, keep)?;
         }
         Action::Delete(name) => {
             for volume in having(name)? {
-                delete(site, &state, volume, name)?;
+                delete(any_node, &state, volume, name)?;
             }
         }
         Action::Restore(name, how) => {
@@ -101,7 +101,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             }
             if keeps_present {
                 // What is left would be deleted at once.
-                let fills = site.fills(&state);
+                let fills = any_node.fills(&state);
                 for Named { name, .. } in &volumes {
                     check_fill(
                         &fills,
@@ -114,7 +114,7 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             }
             let purpose = Purpose::Restore { name, keeps_present };
             state.check_purpose(&purpose, &volumes)?;
-            cut(site, &volumes, &purpose)?;
+            cut(any_node, &volumes, &purpose)?;
             return Ok(volumes.into_iter().map(|volume| volume.name).collect());
         }
         Action::Changes(name, since) => {
@@ -126,14 +126,14 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             };
             let (snapshot, since) = (find(name)?, since.as_ref().map(find).transpose()?);
             let found = changes(
-                site,
+                any_node,
                 &state,
                 &volume.name,
                 snapshot,
                 since.map(|since| since.version),
             );
             // The records of a snapshot that was deleted meanwhile may have been merged.
-            let still = site.state()?;
+            let still = any_node.state()?;
             for retained in since.into_iter().chain([snapshot]) {
                 if retained.doubtful
                     || version_of(&still, volume, retained.name.as_deref().unwrap_or_default())?
@@ -147,15 +147,15 @@ pub(crate) fn perform(site: &dyn Site, request: &SnapshotRequest) -> Result<Valu
             }
             return Ok(json!(found));
         }
-        &Action::Schedule(schedule) => site.commit(Command::Snapshots(SnapshotCommand::Schedule {
+        &Action::Schedule(schedule) => any_node.commit(Command::Snapshots(SnapshotCommand::Schedule {
             volumes,
             schedule,
         }))?,
-        Action::Clone(new) => clone(site, &state, &volumes[0], new)?,
+        Action::Clone(new) => clone(any_node, &state, &volumes[0], new)?,
         Action::MakeImage => {
-            make_image(site, &state, &volumes[0])?;
+            make_image(any_node, &state, &volumes[0])?;
         }
-        Action::DeleteVolume => site.delete_volume(&volumes[0])?,
+        Action::DeleteVolume => any_node.delete_volume(&volumes[0])?,
     }
     Ok(Value::Null)
 }
@@ -194,10 +194,10 @@ fn keep_one_instant(state: &State, volumes: &mut Vec<Named>, name: &str) -> Resu
     )))
 }
 
-fn make_image(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Result<(), Failed> {
+fn make_image(any_node: &dyn AnyNode, state: &Arc<State>, volume: &Named) -> Result<(), Failed> {
     state.check_no_vm(&volume.name)?;
     take(
-        site,
+        any_node,
         state,
         std::slice::from_ref(volume),
         IMAGE_SNAPSHOT,
@@ -205,9 +205,9 @@ fn make_image(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Result<(),
     )?;
     // The node may not have noticed yet that the client which wrote the image is gone.
     let end = Instant::now() + DISCONNECT_TIMEOUT;
-    while let Err(failed) = site.commit(Command::Snapshots(SnapshotCommand::MakeImage(volume.clone()))) {
+    while let Err(failed) = any_node.commit(Command::Snapshots(SnapshotCommand::MakeImage(volume.clone()))) {
         if Instant::now() > end {
-            delete(site, &*site.state()?, volume.clone(), IMAGE_SNAPSHOT).ok();
+            delete(any_node, &*any_node.state()?, volume.clone(), IMAGE_SNAPSHOT).ok();
             return Err(failed);
         }
         std::thread::sleep(PAUSE);
@@ -216,7 +216,7 @@ fn make_image(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Result<(),
 }
 
 pub(super) fn take(
-    site: &dyn Site,
+    any_node: &dyn AnyNode,
     state: &Arc<State>,
     volumes: &[Named],
     name: &str,
@@ -233,9 +233,9 @@ pub(super) fn take(
             .iter()
             .all(|volume| state.follower_of(&volume.name).is_some());
     if is_point || name.starts_with(BACKUP_PREFIX) && keep != Keep::Forever {
-        return cut(site, volumes, &purpose);
+        return cut(any_node, volumes, &purpose);
     }
-    let fills = site.fills(state);
+    let fills = any_node.fills(state);
     for Named { name, .. } in volumes {
         check_fill(&fills, name, &state.volumes[name], CRITICAL, "snapshots")?;
         if keep == Keep::Forever {
@@ -248,13 +248,13 @@ pub(super) fn take(
             )?;
         }
     }
-    cut(site, volumes, &purpose)
+    cut(any_node, volumes, &purpose)
 }
 
-fn cut(site: &dyn Site, volumes: &[Named], purpose: &Purpose) -> Result<(), Failed> {
+fn cut(any_node: &dyn AnyNode, volumes: &[Named], purpose: &Purpose) -> Result<(), Failed> {
     let end = Instant::now() + ATTACH_TIMEOUT;
     loop {
-        match site.cut(volumes, purpose) {
+        match any_node.cut(volumes, purpose) {
             Err(Failed::Other(why)) if why.error == NOT_SERVED && Instant::now() < end => {
                 std::thread::sleep(PAUSE)
             }
@@ -263,9 +263,9 @@ fn cut(site: &dyn Site, volumes: &[Named], purpose: &Purpose) -> Result<(), Fail
     }
 }
 
-pub(super) fn delete(site: &dyn Site, state: &State, volume: Named, name: &str) -> Result<(), Failed> {
+pub(super) fn delete(any_node: &dyn AnyNode, state: &State, volume: Named, name: &str) -> Result<(), Failed> {
     let version = version_of(state, &volume, name)?;
-    site.commit(Command::Snapshots(SnapshotCommand::Delete { volume, version }))
+    any_node.commit(Command::Snapshots(SnapshotCommand::Delete { volume, version }))
 }
 
 fn version_of(state: &State, volume: &Named, name: &str) -> Result<Point, Refused> {
@@ -279,7 +279,7 @@ fn version_of(state: &State, volume: &Named, name: &str) -> Result<Point, Refuse
         .ok_or_else(|| Refused::NoSnapshot(format!("{name} of volume {}", volume.name)))
 }
 
-fn clone(site: &dyn Site, state: &Arc<State>, base: &Named, new: &NewClones) -> Result<(), Failed> {
+fn clone(any_node: &dyn AnyNode, state: &Arc<State>, base: &Named, new: &NewClones) -> Result<(), Failed> {
     if !(1..=CLONES_MAX).contains(&new.names.len()) {
         return Err(Refused::Invalid(format!("one request makes 1 to {CLONES_MAX} clones")).into());
     }
@@ -294,32 +294,37 @@ fn clone(site: &dyn Site, state: &Arc<State>, base: &Named, new: &NewClones) -> 
     let record = &state.volumes[&base.name];
     // A temporary clone is never written, so it takes no space.
     if new.seconds.is_none() {
-        check_fill(&site.fills(state), &base.name, record, TIGHT, "clones")?;
+        check_fill(&any_node.fills(state), &base.name, record, TIGHT, "clones")?;
     }
     if let Some(snapshot) = new
         .snapshot
         .as_deref()
         .or(record.past.image.then_some(IMAGE_SNAPSHOT))
     {
-        return clone_snapshot(site, base, snapshot, new);
+        return clone_snapshot(any_node, base, snapshot, new);
     }
     let snapshot = format!("clone-{:08x}", random() as u32);
     take(
-        site,
+        any_node,
         state,
         std::slice::from_ref(base),
         &snapshot,
         Keep::Until(now() + CLONING_SECONDS),
     )?;
-    let cloned = clone_snapshot(site, base, &snapshot, new);
+    let cloned = clone_snapshot(any_node, base, &snapshot, new);
     // If this fails, the snapshot expires.
-    delete(site, &*site.state()?, base.clone(), &snapshot).ok();
+    delete(any_node, &*any_node.state()?, base.clone(), &snapshot).ok();
     cloned
 }
 
-fn clone_snapshot(site: &dyn Site, base: &Named, snapshot: &str, new: &NewClones) -> Result<(), Failed> {
+fn clone_snapshot(
+    any_node: &dyn AnyNode,
+    base: &Named,
+    snapshot: &str,
+    new: &NewClones,
+) -> Result<(), Failed> {
     for name in &new.names {
-        let state = site.state()?;
+        let state = any_node.state()?;
         let version = version_of(&state, base, snapshot)?;
         let record = &state.volumes[&base.name];
         let size = record.past.snapshot(snapshot).map_or(0, |snapshot| snapshot.size);
@@ -331,16 +336,16 @@ fn clone_snapshot(site: &dyn Site, base: &Named, snapshot: &str, new: &NewClones
             .class
             .as_deref()
             .or_else(|| of_mirrors(&state, record, record.mirror));
-        let chunks = match site.plan(&state, record.geometry().chunks(size), record.mirror, class) {
+        let chunks = match any_node.plan(&state, record.geometry().chunks(size), record.mirror, class) {
             // A snapshot must be readable when disks are full or few. Its temporary clone takes no space.
-            Err(failed) if new.seconds.is_some() => site
+            Err(failed) if new.seconds.is_some() => any_node
                 .plan(&state, record.geometry().chunks(size), 1, None)
                 .ok()
                 .or_else(|| beside(&state, record, size))
                 .ok_or(failed),
             planned => planned,
         }?;
-        site.commit(layout.around(Command::Snapshots(SnapshotCommand::Clone {
+        any_node.commit(layout.around(Command::Snapshots(SnapshotCommand::Clone {
             name: name.clone(),
             base: base.clone(),
             version,
@@ -363,7 +368,7 @@ fn beside(state: &State, base: &Volume, size: u64) -> Option<Vec<Vec<DiskUuid>>>
         .collect()
 }
 
-fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList {
+fn list(any_node: &dyn AnyNode, state: &Arc<State>, volumes: &[Named]) -> SnapshotList {
     let mut list = SnapshotList::default();
     for named @ Named { name: volume, .. } in volumes {
         let record = &state.volumes[volume];
@@ -373,7 +378,10 @@ fn list(site: &dyn Site, state: &Arc<State>, volumes: &[Named]) -> SnapshotList 
         if list.schedule == Default::default() {
             list.schedule = past.schedule;
         }
-        let usage = past.snapshots().next().and_then(|_| usage(site, state, named));
+        let usage = past
+            .snapshots()
+            .next()
+            .and_then(|_| usage(any_node, state, named));
         let held = usage.map(|usage| held(&past.history(), &usage, record.mirror));
         for (n, retained) in past.retained.iter().enumerate() {
             let Some(name) = &retained.name else { continue };

@@ -16,7 +16,7 @@ use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::EpochUsage;
 use unibody_state::{Disk, Named, Point, ReplicaState, Retained, State, Volume};
 
-use crate::volumes::Site;
+use crate::volumes::AnyNode;
 
 /// Limit on the masks for one list of an answer, bytes. It suffices for 8 TiB of regions that differ.
 const MASK_BYTES_MAX: usize = 16 << 20;
@@ -120,9 +120,9 @@ impl Surveyed {
 }
 
 /// The records of a volume on all disks. `None` if a node does not answer.
-pub(super) fn usage(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Option<EpochUsage> {
+pub(super) fn usage(any_node: &dyn AnyNode, state: &Arc<State>, volume: &Named) -> Option<EpochUsage> {
     let mut usage = EpochUsage::new();
-    for answer in site.survey(
+    for answer in any_node.survey(
         state,
         &Survey {
             volume: volume.clone(),
@@ -140,7 +140,7 @@ pub(super) fn usage(site: &dyn Site, state: &Arc<State>, volume: &Named) -> Opti
 /// Where a snapshot may differ from an earlier one, or without that from zeros. All of a chunk counts as changed if none of its
 /// in-sync replicas answers.
 pub(super) fn changes(
-    site: &dyn Site,
+    any_node: &dyn AnyNode,
     state: &Arc<State>,
     name: &str,
     snapshot: &Retained,
@@ -150,7 +150,7 @@ pub(super) fn changes(
     let (mut parts, mut next) = (BTreeMap::new(), Some((name, snapshot.version)));
     if since.is_some_and(|since| since <= state.volumes[name].verification.distrusted) {
         // What was read from that snapshot may have come from a replica that had diverged.
-        let pieces = changes(site, state, name, snapshot, None).pieces;
+        let pieces = changes(any_node, state, name, snapshot, None).pieces;
         parts.extend(pieces.into_iter().map(|piece| (piece, u16::MAX)));
     }
     while let Some((name, version)) = next {
@@ -165,7 +165,8 @@ pub(super) fn changes(
             since,
         };
         let ask = |list: fn(Surveyed) -> Found| -> Found {
-            site.survey(state, &survey)
+            any_node
+                .survey(state, &survey)
                 .into_iter()
                 .flatten()
                 .flat_map(list)
@@ -178,7 +179,7 @@ pub(super) fn changes(
         } else {
             ask(|answer| decode(answer.columns, &answer.extents.1))
         };
-        let later = site
+        let later = any_node
             .state()
             .ok()
             .and_then(|later| Some(later.volumes.get(name)?.columns.clone()));

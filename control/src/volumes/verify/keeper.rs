@@ -15,7 +15,7 @@ use unibody_state::{
 };
 
 use super::{describe, saved};
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// Pause between two steps.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -68,7 +68,7 @@ impl Keeper {
     }
 
     /// Does what is due. What fails is due again at the next step.
-    pub(crate) fn step(&mut self, site: &dyn Site, state: &State) {
+    pub(crate) fn step(&mut self, any_node: &dyn AnyNode, state: &State) {
         let owned = || {
             state
                 .volumes
@@ -93,7 +93,7 @@ impl Keeper {
             .collect();
         for report in &reports {
             if let Some(name) = names.get(&report.volume.0)
-                && let Err(error) = self.attend(site, state, name, report, is_due)
+                && let Err(error) = self.attend(any_node, state, name, report, is_due)
             {
                 tracing::debug!(volume = name, "the verification of volume {name} waits: {error}");
             }
@@ -105,7 +105,7 @@ impl Keeper {
 
     fn attend(
         &mut self,
-        site: &dyn Site,
+        any_node: &dyn AnyNode,
         state: &State,
         name: &str,
         report: &Verified,
@@ -115,7 +115,7 @@ impl Keeper {
         let (recorded, present) = (&volume.verification, report.verification);
         let commit = |command| {
             let (name, id) = (name.to_owned(), volume.id);
-            site.commit(Command::Verify(Named { name, id }, command))
+            any_node.commit(Command::Verify(Named { name, id }, command))
         };
         let earlier = recorded.findings.iter().find(|finding| finding.node == self.me);
         if !report.divergences.is_empty() {
@@ -153,7 +153,7 @@ impl Keeper {
             commit(VerifyCommand::Found(finding.clone()))?;
             self.verifier.correct(report, corrections);
             if earlier.is_none() {
-                site.report_as(EventKind::Diverged, name, describe(state, name, &finding));
+                any_node.report_as(EventKind::Diverged, name, describe(state, name, &finding));
             }
             return Ok(());
         }

@@ -16,7 +16,7 @@ use unibody_state::{
     Command, Disk, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, State, VerifyCommand, require_format,
 };
 
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 fn list(disks: &BTreeSet<Disk>) -> String {
     let short = |disk: &Disk| format!("{:.8}", disk.to_string());
@@ -60,11 +60,11 @@ pub(crate) fn notices(state: &State, me: NodeId) -> Vec<String> {
 
 /// Carries out an action, if there is one, and says where the verification stands then.
 pub(crate) fn perform(
-    site: &dyn Site,
+    any_node: &dyn AnyNode,
     name: &str,
     action: Option<&VerifyAction>,
 ) -> Result<VerifySummary, Failed> {
-    let state = site.state()?;
+    let state = any_node.state()?;
     let volume = state.volume(name)?;
     require_format(state.format, FORMAT_WITH_VERIFICATION)?;
     let verification = &volume.verification;
@@ -119,6 +119,6 @@ pub(crate) fn perform(
         name: name.to_owned(),
         id: volume.id,
     };
-    site.commit(Command::Verify(named, command))?;
-    perform(site, name, None)
+    any_node.commit(Command::Verify(named, command))?;
+    perform(any_node, name, None)
 }

@@ -11,7 +11,7 @@ use super::Kind;
 use super::bound::Bound;
 use super::plan::Plan;
 use super::trips::{self, Trip};
-use crate::load::{Ledger, Tally};
+use crate::load::{Expected, Tally};
 
 /// The exit status if the drill did not get to its end, or something could not be judged.
 pub const INTERRUPTED: u8 = 3;
@@ -309,24 +309,24 @@ impl Certificate {
         self.phases.iter().find(|phase| phase.name == name)
     }
 
-    fn writes(&self, ledger: &Ledger) -> (Option<bool>, String) {
-        if let Some(wrong) = &ledger.first_wrong {
+    fn writes(&self, expected: &Expected) -> (Option<bool>, String) {
+        if let Some(wrong) = &expected.first_wrong {
             return (
                 Some(false),
-                format!("{} blocks were wrong: {wrong}", ledger.wrong),
+                format!("{} blocks were wrong: {wrong}", expected.wrong),
             );
         }
-        let errors = ledger.errors + self.guest_errors;
+        let errors = expected.errors + self.guest_errors;
         if errors > 0 {
             return (Some(false), format!("{errors} requests failed or got no answer"));
         }
         let has_enough = |name| self.phase(name).is_some_and(|phase| phase.writes >= REQUESTS_MIN);
         let is_proven =
-            self.interrupted.is_none() && ledger.checked > 0 && has_enough("before") && has_enough("after");
+            self.interrupted.is_none() && expected.checked > 0 && has_enough("before") && has_enough("after");
         let writes: u64 = self.phases.iter().map(|phase| phase.writes).sum();
         let text = format!(
             "none of {writes} was found lost; {} blocks checked, no I/O error",
-            ledger.checked
+            expected.checked
         );
         match is_proven || self.interrupted.is_some() {
             true => (is_proven.then_some(true), text),
@@ -462,10 +462,10 @@ impl Certificate {
     }
 
     /// Fills in the rows.
-    pub(super) fn judge(&mut self, plan: &Plan, ledger: &Ledger) {
-        let pause = ledger.longest_pause.as_secs_f64();
+    pub(super) fn judge(&mut self, plan: &Plan, expected: &Expected) {
+        let pause = expected.longest_pause.as_secs_f64();
         let mut found = vec![
-            ("acknowledged writes", true, self.writes(ledger)),
+            ("acknowledged writes", true, self.writes(expected)),
             ("replicas", true, self.replicas()),
         ];
         if plan.new.layout.code.is_some() || self.hashes.iter().any(|one| one.result.stripes > 0) {

@@ -170,7 +170,7 @@ pub(super) fn run(session: &mut Session, drill: &Drill, targets: &[String]) -> R
     );
     let (log, caller) = (dir.path().join("answers"), caller_of(&name));
     // The guest marks its first boot there.
-    session.ledger().forget(BLOCK as u64);
+    session.expected().forget(BLOCK as u64);
     start(
         session,
         drill,

@@ -19,7 +19,7 @@ use super::certificate::{Certificate, Hashed, Mark, Phase, Point, REQUESTS_MIN};
 use super::plan::Plan;
 use crate::caller::{Caller, Event};
 use crate::load::work::Pattern;
-use crate::load::{Ledger, Load, Tally};
+use crate::load::{Expected, Load, Tally};
 
 const RENEW: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
@@ -38,8 +38,8 @@ pub(super) struct Session {
     pub(super) socket: PathBuf,
     pub(super) status: DrillStatus,
     pub(super) certificate: Certificate,
-    /// One of the two exists: the load has the ledger while it runs.
-    ledger: Option<Ledger>,
+    /// One of the two exists: the load has the expected contents while it runs.
+    expected: Option<Expected>,
     pub(super) load: Option<Load>,
     pub(super) rate: u64,
     /// Requests that had failed when the drill was last seen running. Later ones may fail because its volume is deleted.
@@ -75,7 +75,7 @@ impl Session {
         let now = Instant::now();
         let mut session = Session {
             certificate: Certificate::new(&name, &plan, &cluster),
-            ledger: Some(Ledger::new(plan.new.size)),
+            expected: Some(Expected::new(plan.new.size)),
             status: DrillStatus::default(),
             socket: PathBuf::new(),
             load: None,
@@ -148,18 +148,18 @@ impl Session {
         volume.is_full && volume.status.as_ref().is_some_and(VolumeStatus::is_healed)
     }
 
-    /// The ledger, while no load runs.
-    pub(super) fn ledger(&mut self) -> &mut Ledger {
-        self.ledger.as_mut().expect("no load runs")
+    /// The expected contents, while no load runs.
+    pub(super) fn expected(&mut self) -> &mut Expected {
+        self.expected.as_mut().expect("no load runs")
     }
 
     /// Takes the measurements. Fails if the drill cannot go on.
     fn poll(&mut self) -> Result<()> {
         std::thread::sleep(POLL.saturating_sub(self.polled.elapsed()));
         ensure!(!self.caller.has_cancelled(), "it was interrupted by a signal");
-        let (errors, has_ended) = match (&self.load, &self.ledger) {
+        let (errors, has_ended) = match (&self.load, &self.expected) {
             (Some(load), _) => (load.errors(), load.has_ended()),
-            (None, ledger) => (ledger.as_ref().map_or(0, |ledger| ledger.errors), false),
+            (None, expected) => (expected.as_ref().map_or(0, |expected| expected.errors), false),
         };
         self.status = self.client.drill(&self.name)?;
         if let Some(why) = &self.status.ended {
@@ -308,11 +308,11 @@ impl Session {
 
     /// Starts the load at its fixed rate: that of its job, or half of what it reaches.
     pub(super) fn start_load(&mut self) -> Result<()> {
-        let ledger = self.ledger.take().expect("no load runs");
+        let expected = self.expected.take().expect("no load runs");
         self.load = Some(Load::resume(
             &self.socket,
             self.plan.work.clone().endless(),
-            ledger,
+            expected,
         )?);
         if let Some(rate) = self.plan.work.rate {
             self.rate = rate;
@@ -337,9 +337,9 @@ impl Session {
         let Some(load) = self.load.take() else {
             return Ok(());
         };
-        let (mut ledger, result) = load.end();
-        ledger.errors += u64::from(result.is_err());
-        self.ledger = Some(ledger);
+        let (mut expected, result) = load.end();
+        expected.errors += u64::from(result.is_err());
+        self.expected = Some(expected);
         result
     }
 
@@ -379,8 +379,8 @@ impl Session {
 
     /// Writes or reads every block.
     pub(super) fn sweep(&mut self, pattern: Pattern) -> Result<()> {
-        let ledger = self.ledger.take().expect("no load runs");
-        self.load = Some(Load::resume(&self.socket, ledger.sweep(pattern), ledger)?);
+        let expected = self.expected.take().expect("no load runs");
+        self.load = Some(Load::resume(&self.socket, expected.sweep(pattern), expected)?);
         while self.load.is_some() {
             self.poll()?;
         }
@@ -418,7 +418,7 @@ impl Session {
         self.sweep(Pattern::Write)?;
         self.hash("before", 1)?;
         self.measure("before")?;
-        (0..guest::BLOCKS).for_each(|n| self.ledger().forget(n * size / guest::BLOCKS));
+        (0..guest::BLOCKS).for_each(|n| self.expected().forget(n * size / guest::BLOCKS));
         Ok(dir)
     }
 
@@ -445,7 +445,7 @@ impl Session {
         let ended = self.client.end_drill(&name);
         self.stop_load().ok();
         if is_cut_short {
-            self.ledger().errors = self.errors;
+            self.expected().errors = self.errors;
         }
         let end = Instant::now() + STALL / 4;
         let is_gone = || self.client.drill(&name).is_ok_and(|status| status.is_cleaned_up);
@@ -461,8 +461,8 @@ impl Session {
         self.certificate.interrupted = result
             .err()
             .map(|error| why.unwrap_or_else(|| format!("{error:#}")));
-        let ledger = self.ledger.take().expect("the load has ended");
-        self.certificate.judge(&self.plan, &ledger);
+        let expected = self.expected.take().expect("the load has ended");
+        self.certificate.judge(&self.plan, &expected);
         self.certificate
     }
 }

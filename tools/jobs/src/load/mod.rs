@@ -28,7 +28,7 @@ const UNKNOWN: u32 = u32::MAX;
 const CORES_TO_SPIN: usize = 8;
 
 /// What a volume has to hold, and what was found.
-pub struct Ledger {
+pub struct Expected {
     /// For each block the number of its last acknowledged write. Zero stands for zeros.
     blocks: Vec<u32>,
     last: u32,
@@ -43,10 +43,10 @@ pub struct Ledger {
     pub longest_pause: Duration,
 }
 
-impl Ledger {
+impl Expected {
     /// For so many bytes of a new volume.
     pub fn new(bytes: u64) -> Self {
-        Ledger {
+        Expected {
             blocks: vec![0; bytes as usize / BLOCK],
             last: 0,
             seed: RandomState::new().hash_one(()),
@@ -133,7 +133,7 @@ struct Shared {
     /// Requests per second; zero for as many as possible, and `u64::MAX` for none.
     rate: AtomicU64,
     answered: AtomicU64,
-    /// As in the ledger.
+    /// As in [`Expected`].
     errors: AtomicU64,
     /// How late the last request was sent, microseconds.
     lag_us: AtomicU64,
@@ -156,7 +156,7 @@ enum Request {
 
 struct Run<'a> {
     client: Client,
-    ledger: &'a mut Ledger,
+    expected: &'a mut Expected,
     work: &'a Work,
     shared: &'a Shared,
     /// By tag, with the time when each was due.
@@ -169,13 +169,13 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(socket: &Path, ledger: &'a mut Ledger, work: &'a Work, shared: &'a Shared) -> Result<Self> {
-        let slots = ledger.blocks.len() * BLOCK / work.bs as usize;
+    fn new(socket: &Path, expected: &'a mut Expected, work: &'a Work, shared: &'a Shared) -> Result<Self> {
+        let slots = expected.blocks.len() * BLOCK / work.bs as usize;
         ensure!(slots > 0, "the volume is smaller than a request");
         let depth = work.depth.min(slots.div_ceil(2));
         Ok(Run {
             client: Client::connect(socket, depth, depth * work.bs as usize)?,
-            ledger,
+            expected,
             work,
             shared,
             flights: vec![None; depth],
@@ -220,14 +220,14 @@ impl<'a> Run<'a> {
             self.client.read(at, tag * len, len, tag);
             Request::Read(first)
         } else {
-            self.ledger.last = self.ledger.last % (UNKNOWN - 1) + 1;
+            self.expected.last = self.expected.last % (UNKNOWN - 1) + 1;
             let blocks = self.client.memory(tag * len, len).chunks_exact_mut(BLOCK);
             for (block, address) in blocks.zip((at..).step_by(BLOCK)) {
-                stamp::fill(block, address, self.ledger.last.into(), self.ledger.seed);
+                stamp::fill(block, address, self.expected.last.into(), self.expected.seed);
             }
             self.client.write(at, tag * len, len, tag);
             self.unflushed += 1;
-            Request::Write(first, self.ledger.last)
+            Request::Write(first, self.expected.last)
         };
         self.flights[tag] = Some((request, due));
         self.sent += 1;
@@ -237,18 +237,18 @@ impl<'a> Run<'a> {
     fn answered(&mut self, tag: usize, is_ok: bool, now: Instant) {
         let (request, due) = self.flights[tag].take().expect("an answer has a request");
         let (len, mut tally) = (self.work.bs as usize, self.shared.tally());
-        self.ledger.errors += u64::from(!is_ok);
-        self.shared.errors.store(self.ledger.errors, Ordering::Relaxed);
+        self.expected.errors += u64::from(!is_ok);
+        self.shared.errors.store(self.expected.errors, Ordering::Relaxed);
         let first = match request {
             Request::Flush => return,
             Request::Read(first) => {
                 if is_ok {
-                    self.ledger.check(first, self.client.memory(tag * len, len));
+                    self.expected.check(first, self.client.memory(tag * len, len));
                 }
                 first
             }
             Request::Write(first, number) => {
-                self.ledger.blocks[first..][..len / BLOCK].fill(if is_ok { number } else { UNKNOWN });
+                self.expected.blocks[first..][..len / BLOCK].fill(if is_ok { number } else { UNKNOWN });
                 tally.writes += u64::from(is_ok);
                 first
             }
@@ -304,7 +304,7 @@ impl<'a> Run<'a> {
             self.client.poll(|tag, result| done.push((tag, result >= 0)))?;
             let now = Instant::now();
             if !self.is_sweep() {
-                self.ledger.longest_pause = self.ledger.longest_pause.max(now - heard);
+                self.expected.longest_pause = self.expected.longest_pause.max(now - heard);
             }
             if done.is_empty() {
                 self.client.in_time(heard + TIMEOUT)?;
@@ -323,23 +323,23 @@ impl<'a> Run<'a> {
 /// A running load. Dropping it stops it.
 pub struct Load {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<(Ledger, Result<()>)>>,
+    thread: Option<JoinHandle<(Expected, Result<()>)>>,
 }
 
 impl Load {
     /// Starts a load on a new volume, of which it uses the size in `work`.
     pub fn start(socket: &Path, work: Work) -> Result<Self> {
         let bytes = work.size.map_or(0, |size| size.bytes(0));
-        Self::resume(socket, work.endless(), Ledger::new(bytes))
+        Self::resume(socket, work.endless(), Expected::new(bytes))
     }
 
-    /// Starts a load on all blocks of a ledger, at full speed.
-    pub fn resume(socket: &Path, work: Work, mut ledger: Ledger) -> Result<Self> {
+    /// Starts a load on all blocks of `expected`, at full speed.
+    pub fn resume(socket: &Path, work: Work, mut expected: Expected) -> Result<Self> {
         let (shared, socket) = (Arc::new(Shared::default()), socket.to_path_buf());
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("load".into()).spawn(move || {
-            let result = Run::new(&socket, &mut ledger, &work, &theirs).and_then(Run::run);
-            (ledger, result)
+            let result = Run::new(&socket, &mut expected, &work, &theirs).and_then(Run::run);
+            (expected, result)
         })?;
         Ok(Load {
             shared,
@@ -380,17 +380,17 @@ impl Load {
         self.thread.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Ends the load. Returns its ledger, and the error that has ended it early, if any.
-    pub fn end(mut self) -> (Ledger, Result<()>) {
+    /// Ends the load. Returns the expected contents, and the error that has ended it early, if any.
+    pub fn end(mut self) -> (Expected, Result<()>) {
         self.shared.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("a load has a thread until it ends");
         thread.join().expect("the load does not panic")
     }
 
-    /// Ends the load. Returns its ledger, or its error.
-    pub fn finish(self) -> Result<Ledger> {
-        let (ledger, result) = self.end();
-        result.map(|()| ledger)
+    /// Ends the load. Returns the expected contents, or its error.
+    pub fn finish(self) -> Result<Expected> {
+        let (expected, result) = self.end();
+        result.map(|()| expected)
     }
 }
 
@@ -406,28 +406,28 @@ mod tests {
 
     #[test]
     fn only_the_last_acknowledged_write_is_right() {
-        let mut ledger = Ledger::new(2 * BLOCK as u64);
-        let seed = ledger.seed;
+        let mut expected = Expected::new(2 * BLOCK as u64);
+        let seed = expected.seed;
         let written = |at: u64, number: u64, seed: u64| {
             let mut block = [0; BLOCK];
             stamp::fill(&mut block, at, number, seed);
             block
         };
-        ledger.blocks[1] = 7;
-        ledger.check(0, &[[0; BLOCK], written(4096, 7, seed)].concat());
-        assert_eq!((ledger.checked, ledger.wrong), (2, 0));
+        expected.blocks[1] = 7;
+        expected.check(0, &[[0; BLOCK], written(4096, 7, seed)].concat());
+        assert_eq!((expected.checked, expected.wrong), (2, 0));
         for block in [
             written(4096, 6, seed),
             [0; BLOCK],
             written(0, 7, seed),
             written(4096, 7, !seed),
         ] {
-            ledger.check(1, &block);
+            expected.check(1, &block);
         }
-        ledger.check(0, &written(0, 1, seed));
-        assert_eq!(ledger.wrong, 5);
+        expected.check(0, &written(0, 1, seed));
+        assert_eq!(expected.wrong, 5);
         assert_eq!(
-            ledger.first_wrong.unwrap(),
+            expected.first_wrong.unwrap(),
             "the block at byte 4096 has write 6, not write 7"
         );
     }

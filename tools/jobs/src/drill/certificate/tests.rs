@@ -5,7 +5,7 @@ use unibody_client::drills::NewDrill;
 use super::*;
 
 /// The measurements of a drill in which everything just holds.
-fn good() -> (Certificate, Plan, Ledger) {
+fn good() -> (Certificate, Plan, Expected) {
     let phase = |name, p99_us| Phase {
         name,
         count: 2_000,
@@ -65,24 +65,24 @@ fn good() -> (Certificate, Plan, Ledger) {
         is_idle: false,
         judges_times: true,
     };
-    let mut ledger = Ledger::new(4096);
-    (ledger.checked, ledger.longest_pause) = (1, Duration::from_millis(9_999));
-    (certificate, plan, ledger)
+    let mut expected = Expected::new(4096);
+    (expected.checked, expected.longest_pause) = (1, Duration::from_millis(9_999));
+    (certificate, plan, expected)
 }
 
 #[test]
 fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
-    type Change = fn(&mut Certificate, &mut Plan, &mut Ledger);
+    type Change = fn(&mut Certificate, &mut Plan, &mut Expected);
     let cases: [(Change, u8, &str); 15] = [
         (|_, _, _| {}, 0, "Everything holds"),
         (|_, plan, _| plan.is_idle = true, 0, "Everything holds"),
         (
-            |_, _, ledger| ledger.first_wrong = Some("a block".into()),
+            |_, _, expected| expected.first_wrong = Some("a block".into()),
             1,
             ": acknowledged writes.",
         ),
         (|found, _, _| found.guest_errors = 1, 1, ": acknowledged writes."),
-        (|_, _, ledger| ledger.errors = 1, 1, ": acknowledged writes."),
+        (|_, _, expected| expected.errors = 1, 1, ": acknowledged writes."),
         (
             |found, _, _| found.hashes[0].result.regions_differing = 1,
             1,
@@ -109,7 +109,7 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
             "Everything holds",
         ),
         (
-            |_, _, ledger| ledger.longest_pause = Duration::from_secs(10),
+            |_, _, expected| expected.longest_pause = Duration::from_secs(10),
             1,
             ": longest pause.",
         ),
@@ -118,7 +118,7 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
             3,
             ": acknowledged writes.",
         ),
-        (|_, _, ledger| ledger.checked = 0, 3, ": acknowledged writes."),
+        (|_, _, expected| expected.checked = 0, 3, ": acknowledged writes."),
         (|found, _, _| found.hashes[1].result.bytes = 0, 3, ": replicas."),
         (
             |found, _, _| found.interrupted = Some("a signal".into()),
@@ -127,9 +127,9 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
         ),
     ];
     for (change, status, words) in cases {
-        let (mut certificate, mut plan, mut ledger) = good();
-        change(&mut certificate, &mut plan, &mut ledger);
-        certificate.judge(&plan, &ledger);
+        let (mut certificate, mut plan, mut expected) = good();
+        change(&mut certificate, &mut plan, &mut expected);
+        certificate.judge(&plan, &expected);
         assert!(
             certificate.status() == status && certificate.summary().contains(words),
             "{}",
@@ -141,7 +141,7 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
 
 #[test]
 fn names_stay_text_in_the_page() {
-    let (mut certificate, plan, ledger) = good();
+    let (mut certificate, plan, expected) = good();
     let name = "<script>\"&";
     (certificate.title, certificate.disks, certificate.interrupted) =
         (name.into(), vec![name.into()], Some(name.into()));
@@ -150,7 +150,7 @@ fn names_stay_text_in_the_page() {
         what: name.into(),
     });
     certificate.curve = vec![Point::new(2.0, &Tally::default(), Duration::from_secs(1), 0, 0)];
-    certificate.judge(&plan, &ledger);
+    certificate.judge(&plan, &expected);
     let page = crate::drill::page::render(&certificate);
     assert!(
         page.contains("&lt;script&gt;&quot;&amp;") && !page.contains("<script") && !page.contains("NaN"),

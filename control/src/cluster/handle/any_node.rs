@@ -15,13 +15,13 @@ use super::volumes::{attach, check_unused};
 use super::{ClusterHandle, room};
 use crate::failure::{EFFECTS, Effects, Failure, conflict, explain, name_of, unavailable};
 use crate::volumes::snapshots::{self, Surveyed};
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 /// How long one request goes by the same reports of disks.
 const REPORTS_KEPT: Duration = Duration::from_secs(30);
 
 /// The handle of a cluster, for a thread that may block.
-pub(crate) struct ClusterSite {
+pub(crate) struct ClusterNode {
     handle: ClusterHandle,
     runtime: Handle,
     /// What the nodes last said about their disks, and when. A silent node delays each question.
@@ -34,11 +34,11 @@ impl From<Failure> for Failed {
     }
 }
 
-impl ClusterSite {
+impl ClusterNode {
     /// To be called on the runtime.
     pub(crate) fn new(handle: ClusterHandle) -> Self {
         let runtime = Handle::current();
-        ClusterSite {
+        ClusterNode {
             handle,
             runtime,
             reported: RefCell::default(),
@@ -56,7 +56,7 @@ impl ClusterSite {
     }
 }
 
-impl Site for ClusterSite {
+impl AnyNode for ClusterNode {
     fn state(&self) -> Result<Arc<State>, Failed> {
         let (view, _) = self.runtime.block_on(self.handle.upgraded_view());
         Ok(Arc::clone(&view.state))
@@ -148,11 +148,11 @@ impl Site for ClusterSite {
 /// Runs a request that blocks, and explains its failure.
 pub(crate) async fn blocking<T: Send + 'static>(
     handle: &ClusterHandle,
-    request: impl FnOnce(&dyn Site) -> Result<T, Failed> + Send + 'static,
+    request: impl FnOnce(&dyn AnyNode) -> Result<T, Failed> + Send + 'static,
 ) -> Result<T, Failure> {
-    let site = ClusterSite::new(handle.clone());
+    let any_node = ClusterNode::new(handle.clone());
     let effects = Effects::current();
-    match tokio::task::spawn_blocking(move || EFFECTS.sync_scope(effects, || request(&site))).await {
+    match tokio::task::spawn_blocking(move || EFFECTS.sync_scope(effects, || request(&any_node))).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(Failed::Refused(refused))) => Err(explain(&handle.cluster.view().state, refused)),
         Ok(Err(Failed::Other(why))) => Err(conflict(why)),

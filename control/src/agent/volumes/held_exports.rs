@@ -1,4 +1,4 @@
-//! Exports that stand by: they are held, and their front ends are connected before their volumes are attached here.
+//! Held exports: their front ends are connected before their volumes are attached here.
 //!
 //! Invariant: such an export gets its volume only if that has the same instance and access. Otherwise it ends, so that a
 //! guest never goes on with contents that may have lost its writes.
@@ -19,14 +19,14 @@ use super::exports::{DEVICE, Sessions};
 use crate::agent::context::Context;
 
 /// An export without a volume.
-pub(super) struct Standby {
+pub(super) struct HeldExport {
     export: Export,
     sessions: Arc<Sessions>,
     /// It comes from the last process, and is released as soon as it has its volume. Otherwise a move releases it.
     is_inherited: bool,
 }
 
-impl Standby {
+impl HeldExport {
     /// Whether a guest runs, and waits for the volume.
     pub(super) fn has_waiting_guest(&self) -> bool {
         self.is_inherited && self.export.connected()
@@ -73,13 +73,13 @@ impl Volumes {
         Some((attachment.export.as_ref()?.handle(), attachment.generation))
     }
 
-    /// The instance that a client of a volume's socket gets, also from an export that stands by.
+    /// The instance that a client of a volume's socket gets, also from a held export.
     pub(crate) fn instance(&self, name: &str) -> Option<u128> {
-        let standing_by = || Some(self.standby.get(name)?.export.handle());
+        let held = || Some(self.held_exports.get(name)?.export.handle());
         Some(
             self.handle(name)
                 .map(|(handle, _)| handle)
-                .or_else(standing_by)?
+                .or_else(held)?
                 .config()
                 .instance,
         )
@@ -106,7 +106,7 @@ impl Volumes {
 
     /// Makes an export for a volume of a VM that arrives, and returns its socket. `None` while the volume's last stay on
     /// this node has not ended.
-    pub(crate) fn stand_by(
+    pub(crate) fn hold_export(
         &mut self,
         config: DeviceConfig,
         write_back: bool,
@@ -118,17 +118,17 @@ impl Volumes {
         else {
             return Ok(None);
         };
-        if self.attachments.len() + self.lingering.len() + self.standby.len() >= VOLUMES_MAX {
+        if self.attachments.len() + self.lingering.len() + self.held_exports.len() >= VOLUMES_MAX {
             return Err(format!("a node has at most {VOLUMES_MAX} volumes"));
         }
-        self.standby.remove(&name);
+        self.held_exports.remove(&name);
         let sessions = Arc::new(self.sessions.clone());
         let export =
             Export::held(DEVICE, config, &served.socket, sessions.clone()).map_err(|error| chain(&error))?;
         export.handle().inherit_write_back(write_back);
-        self.standby.insert(
+        self.held_exports.insert(
             name,
-            Standby {
+            HeldExport {
                 export,
                 sessions,
                 is_inherited: false,
@@ -137,7 +137,7 @@ impl Volumes {
         Ok(Some(served.socket))
     }
 
-    /// Keeps a volume here for a guest that is about to leave, until [`Volumes::stand_down`].
+    /// Keeps a volume here for a guest that is about to leave, until [`Volumes::end_move`].
     pub(crate) fn keep_for_move(&mut self, name: &str) {
         if let Some(attachment) = self.attachments.find_mut(name) {
             attachment.is_moving = true;
@@ -149,8 +149,8 @@ impl Volumes {
     }
 
     /// Ends what a move has done to the export of a volume. The caller has killed a VMM that must not use it.
-    pub(crate) fn stand_down(&mut self, state: &State, me: NodeId, name: &str) {
-        self.standby.remove(name);
+    pub(crate) fn end_move(&mut self, state: &State, me: NodeId, name: &str) {
+        self.held_exports.remove(name);
         if let Some(attachment) = self.attachments.find_mut(name) {
             attachment.is_moving = false;
         }
@@ -194,9 +194,9 @@ impl Volumes {
         for saved in exports {
             let (name, sessions) = (saved.config.name.clone(), Arc::new(self.sessions.clone()));
             match Export::restore(DEVICE, saved, fds, sessions.clone()) {
-                Ok(export) => drop(self.standby.insert(
+                Ok(export) => drop(self.held_exports.insert(
                     name,
-                    Standby {
+                    HeldExport {
                         export,
                         sessions,
                         is_inherited: true,
@@ -218,8 +218,8 @@ impl Volumes {
                 .get(name)
                 .is_some_and(|volume| volume.owner == Some(me))
         };
-        self.standby
-            .retain(|name, standby| !standby.is_inherited || is_owned(name));
-        self.standby.values().any(Standby::has_waiting_guest)
+        self.held_exports
+            .retain(|name, held| !held.is_inherited || is_owned(name));
+        self.held_exports.values().any(HeldExport::has_waiting_guest)
     }
 }

@@ -17,7 +17,7 @@ use crate::state_store::file::ExecuteError;
 use crate::volumes::backups::{Answer, Dispatcher, NoAnswer, Nodes, Processes, Runs};
 use crate::volumes::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Surveyed};
 use crate::volumes::verify;
-use crate::volumes::{Failed, Site};
+use crate::volumes::{AnyNode, Failed};
 
 impl From<NodeError> for Failed {
     fn from(error: NodeError) -> Self {
@@ -25,7 +25,7 @@ impl From<NodeError> for Failed {
     }
 }
 
-impl Site for Handle {
+impl AnyNode for Handle {
     fn state(&self) -> Result<Arc<State>, Failed> {
         Ok(self.call(|node| Ok(node.state()))?)
     }
@@ -103,26 +103,26 @@ impl Nodes for OnlyNode<'_> {
 impl Alone {
     /// Starts the thread for schedules and expiry. It ends with the node.
     pub(super) fn start_chores(&self) -> std::io::Result<()> {
-        let (site, mut chores) = (self.handle.clone(), Chores::default());
+        let (any_node, mut chores) = (self.handle.clone(), Chores::default());
         let control = self.options.control.iter();
         let (runs, mut dispatcher) = (Runs::default(), Dispatcher::default());
         let mut processes = Processes::new(runs.clone());
         processes.node = control.map(|path| ("UNIBODY_CONTROL", path.into())).collect();
         let look = |state: Arc<State>| (Chores::are_possible(&state), Arc::clone(&state.backups));
         spawn("chores", move || {
-            while let Ok((are_possible, backups)) = site.state().map(look) {
-                let (node, now) = (OnlyNode(&site, &runs), crate::clock::now());
+            while let Ok((are_possible, backups)) = any_node.state().map(look) {
+                let (node, now) = (OnlyNode(&any_node, &runs), crate::clock::now());
                 if dispatcher.has_work(&backups, now)
                     && let Some(late) = dispatcher.round(&node, &[NodeId::LOCAL], Instant::now(), now)
                 {
                     // The next round tries again.
-                    Site::commit(&site, late).ok();
+                    AnyNode::commit(&any_node, late).ok();
                 }
                 if processes.have_work() {
-                    processes.step(&site, None);
+                    processes.step(&any_node, None);
                 }
                 if are_possible {
-                    chores.run(&site, crate::clock::now());
+                    chores.run(&any_node, crate::clock::now());
                 }
                 std::thread::sleep(CHORES_INTERVAL);
             }
@@ -132,11 +132,11 @@ impl Alone {
     /// Starts the thread for the verification of volumes. It ends with the node.
     pub(super) fn start_keeper(&self) -> std::io::Result<()> {
         let dir = self.options.state.clone().unwrap_or_else(|| ".".into());
-        let site = self.handle.clone();
+        let any_node = self.handle.clone();
         let mut keeper = verify::Keeper::new(self.agent.context.plane.verifier(), NodeId::LOCAL, &dir);
         spawn("verify", move || {
-            while let Ok(state) = site.state() {
-                keeper.step(&site, &state);
+            while let Ok(state) = any_node.state() {
+                keeper.step(&any_node, &state);
                 std::thread::sleep(verify::INTERVAL);
             }
         })
