@@ -1,4 +1,4 @@
-//! The adapter for QEMU. It uses QMP through the crate `qapi`.
+//! The adapter for QEMU. It controls QEMU through QMP.
 //!
 //! The machine is q35. Its memory is a shared memfd, so that the data plane can map it. Each volume has its own PCIe root port,
 //! because only devices in root ports can be removed from a running VM. A few more ports are left empty for volumes added
@@ -10,14 +10,14 @@
 
 pub(crate) mod agent;
 pub(crate) mod drives;
+mod monitor;
 
-use std::io::{BufRead, Read};
-use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use qapi::qmp;
-use serde_json::json;
+use monitor::ANSWER_TIMEOUT;
+pub(crate) use monitor::Monitor;
+use serde_json::{Value, json};
 
 use crate::accel::{KvmSigns, open_kvm};
 use crate::binary::Binary;
@@ -30,8 +30,7 @@ use crate::qemu_arguments::{
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
 use crate::{
-    Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, backend,
-    uefi,
+    Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, uefi,
 };
 
 const KIND: VmmKind = VmmKind::Qemu;
@@ -40,10 +39,6 @@ const BINARY: Binary = Binary {
     variable: "UNIBODY_QEMU",
     name: "qemu-system-x86_64",
 };
-/// Time for QEMU to answer one command.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes of one answer, with the events before it.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// Time for QEMU to reconnect to volumes. It tries once a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time from the start of QEMU until the guest runs.
@@ -62,27 +57,6 @@ const STATE_TRACE: &str = "runstate_set";
 /// The adapter for QEMU.
 pub struct Qemu {
     root: RuntimeRoot,
-}
-
-type Stream = qapi::Stream<std::io::BufReader<Answer>, UnixStream>;
-
-/// What QEMU may still send, and until when. The timeout of a socket begins anew with each byte.
-pub(crate) struct Answer(std::io::Take<UnixStream>, Instant);
-
-impl Read for Answer {
-    fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
-        if Instant::now() >= self.1 {
-            return Err(std::io::ErrorKind::TimedOut.into());
-        }
-        self.0.read(to)
-    }
-}
-
-/// One connection to a running QEMU.
-pub(crate) struct Monitor<'a> {
-    dir: &'a VmDir,
-    pub(crate) qmp: qapi::Qmp<Stream>,
-    pub(crate) version: (i64, i64),
 }
 
 impl Qemu {
@@ -169,7 +143,7 @@ impl Vmm for Qemu {
                 // A paused guest would not notice the power button.
                 Phase::Paused => monitor.resume()?,
                 Phase::Asleep => {
-                    monitor.execute("system_wakeup", &qmp::system_wakeup {})?;
+                    monitor.execute("system_wakeup", json!({}))?;
                     drop(monitor);
                     return press_while_waking(dir, timeout);
                 }
@@ -204,7 +178,7 @@ impl Vmm for Qemu {
     }
 
     fn pause(&self, name: &str) -> Result<(), VmmError> {
-        self.with(name, |monitor| monitor.execute("stop", &qmp::stop {}).map(drop))
+        self.with(name, |monitor| monitor.execute("stop", json!({})))
     }
 
     fn resume(&self, name: &str) -> Result<(), VmmError> {
@@ -280,58 +254,19 @@ impl Program {
     }
 }
 
-impl<'a> Monitor<'a> {
-    pub(crate) fn connect(dir: &'a VmDir) -> Result<Self, VmmError> {
-        let socket = dir.api_socket();
-        let stream = backend::connect(&socket, ANSWER_TIMEOUT)
-            .map_err(|error| failure(dir, "the connection", error.into()))?;
-        let io = |error| VmmError::io("talking to QMP", socket.clone())(error);
-        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
-        stream.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(io)?;
-        let reader = std::io::BufReader::new(Answer(
-            stream.try_clone().map_err(io)?.take(ANSWER_BYTES_MAX),
-            Instant::now() + ANSWER_TIMEOUT,
-        ));
-        let mut qmp = qapi::Qmp::new(qapi::Stream::new(reader, stream));
-        // The crate's handshake panics on a connection that closes without a greeting.
-        match qmp.inner_mut().fill_buf() {
-            Ok([]) => return Err(io(std::io::ErrorKind::UnexpectedEof.into())),
-            Err(error) => return Err(failure(dir, "the handshake", error.into())),
-            Ok(_) => {}
-        }
-        let greeting = qmp
-            .handshake()
-            .map_err(|error| failure(dir, "the handshake", error))?;
-        Ok(Monitor {
-            dir,
-            qmp,
-            version: (greeting.version.qemu.major, greeting.version.qemu.minor),
-        })
-    }
-
-    /// Lets QEMU send one more answer.
-    pub(crate) fn expect_answer(&mut self, within: Duration) {
-        let answer = self.qmp.inner_mut().get_mut_read().get_mut();
-        answer.0.set_limit(ANSWER_BYTES_MAX);
-        answer.1 = Instant::now() + within;
-    }
-
-    fn execute<C: qapi::Command>(&mut self, request: &'static str, command: &C) -> Result<C::Ok, VmmError> {
-        self.expect_answer(ANSWER_TIMEOUT);
-        self.qmp
-            .execute(command)
-            .map_err(|error| failure(self.dir, request, error))
-    }
-
+impl Monitor<'_> {
     /// Presses the power button.
     fn press(&mut self) -> Result<(), VmmError> {
-        self.execute("system_powerdown", &qmp::system_powerdown {})
-            .map(drop)
+        self.execute("system_powerdown", json!({}))
     }
 
     fn phase(&mut self) -> Result<Phase, VmmError> {
-        let status = self.execute("query-status", &qmp::query_status {})?.status;
-        Ok(phase(status))
+        let answer: Value = self.query("query-status", json!({}))?;
+        let unknown = || std::io::Error::other(format!("unknown state {}", answer["status"]));
+        answer["status"]
+            .as_str()
+            .and_then(phase)
+            .ok_or_else(|| VmmError::io("talking to QMP", self.dir.api_socket())(unknown()))
     }
 
     /// Resumes a paused guest after all its volumes are connected. If one is not, QEMU fails to start its device and never tries
@@ -347,12 +282,12 @@ impl<'a> Monitor<'a> {
             std::thread::sleep(POLL);
         }
         jail::seal(self.dir)?;
-        self.execute("cont", &qmp::cont {}).map(drop)
+        self.execute("cont", json!({}))
     }
 
     /// The name of a volume that is not connected to its data plane, if there is one.
     pub(crate) fn disconnected(&mut self) -> Result<Option<String>, VmmError> {
-        let chardevs = self.execute("query-chardev", &qmp::query_chardev {})?;
+        let chardevs = self.chardevs()?;
         let mut disconnected = chardevs
             .iter()
             .filter(|chardev| chardev.filename.starts_with("disconnected:"));
@@ -361,13 +296,11 @@ impl<'a> Monitor<'a> {
 
     /// The ids of all devices that have one: volumes, root ports and the disk for cloud-init.
     pub(crate) fn devices(&mut self) -> Result<Vec<String>, VmmError> {
-        let list = self.execute(
-            "qom-list",
-            &qmp::qom_list {
-                path: "/machine/peripheral".to_owned(),
-            },
-        )?;
-        Ok(list.into_iter().map(|property| property.name).collect())
+        let list: Vec<Value> = self.query("qom-list", json!({ "path": "/machine/peripheral" }))?;
+        Ok(list
+            .iter()
+            .filter_map(|property| Some(property["name"].as_str()?.to_owned()))
+            .collect())
     }
 
     /// The root port `wanted` if it is there and empty, otherwise the first one after all that are taken: so the guest finds
@@ -376,16 +309,8 @@ impl<'a> Monitor<'a> {
         let devices = self.devices()?;
         let mut taken = Vec::new();
         for device in devices.iter().filter(|name| name.starts_with("vol-")) {
-            let get = qmp::qom_get {
-                path: format!("/machine/peripheral/{device}"),
-                property: "parent_bus".to_owned(),
-            };
-            taken.push(
-                self.execute("qom-get", &get)?
-                    .as_str()
-                    .unwrap_or_default()
-                    .to_owned(),
-            );
+            let get = json!({ "path": format!("/machine/peripheral/{device}"), "property": "parent_bus" });
+            taken.push(self.query::<String>("qom-get", get)?);
         }
         let free = |port: &&String| !taken.iter().any(|bus| bus.rsplit('/').next() == Some(port));
         let ports = devices.iter().filter(|name| name.starts_with("port"));
@@ -410,30 +335,16 @@ impl<'a> Monitor<'a> {
         let (key, value) = reconnect(self.version);
         let address = json!({ "type": "unix", "data": { "path": volume.socket } });
         let backend = json!({ "type": "socket", "data": { "addr": address, "server": false, key: value } });
-        self.execute(
-            "chardev-add",
-            &ChardevAdd {
-                id: chardev.clone(),
-                backend,
-            },
-        )?;
-        let arguments = [("chardev", json!(chardev)), ("num-queues", json!(volume.queues))];
-        let arguments = arguments
-            .into_iter()
-            .map(|(key, value)| (key.to_owned(), value))
-            .collect();
-        let add = qmp::device_add {
-            driver: "vhost-user-blk-pci".to_owned(),
-            id: Some(id),
-            bus: Some(bus),
-            arguments,
-        };
-        let added = self.execute("device_add", &add);
+        self.execute("chardev-add", json!({ "id": chardev, "backend": backend }))?;
+        let add = json!({
+            "driver": "vhost-user-blk-pci", "id": id, "bus": bus, "chardev": chardev, "num-queues": volume.queues,
+        });
+        let added = self.execute("device_add", add);
         if added.is_err() {
             // An error here is ignored: the user needs the reason why the device was refused.
-            let _ = self.execute("chardev-remove", &qmp::chardev_remove { id: chardev });
+            let _ = self.execute("chardev-remove", json!({ "id": chardev }));
         }
-        added.map(drop)
+        added
     }
 }
 
@@ -459,7 +370,7 @@ fn press_while_waking(dir: &VmDir, timeout: Timeout<'_>) -> Result<(), VmmError>
 /// Removes a volume from a running VM as soon as the guest releases it.
 fn remove_volume(dir: &VmDir, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
     let id = device_id(volume);
-    Monitor::connect(dir)?.execute("device_del", &qmp::device_del { id: id.clone() })?;
+    Monitor::connect(dir)?.execute("device_del", json!({ "id": id }))?;
     let deadline = timeout.deadline();
     lifecycle::wait_for_release(volume, timeout, || {
         Ok(Monitor::connect(dir)?.devices()?.contains(&id))
@@ -467,73 +378,27 @@ fn remove_volume(dir: &VmDir, volume: &str, timeout: Timeout<'_>) -> Result<(), 
     // QEMU frees the character device a moment after the device has disappeared.
     let id = chardev_id(volume);
     loop {
-        let remove = qmp::chardev_remove { id: id.clone() };
-        let removed = Monitor::connect(dir)?.execute("chardev-remove", &remove);
+        let removed = Monitor::connect(dir)?.execute("chardev-remove", json!({ "id": id }));
         match removed {
             Err(VmmError::Refused { .. }) if Instant::now() < deadline => std::thread::sleep(POLL),
-            other => return other.map(drop),
+            other => return other,
         }
     }
 }
 
 /// The phase for a state of QEMU. Only a guest that cannot continue counts as ended, because callers then end its process.
-fn phase(state: qmp::RunState) -> Phase {
-    use qmp::RunState;
-    match state {
-        RunState::running => Phase::Running,
+fn phase(state: &str) -> Option<Phase> {
+    Some(match state {
+        "running" => Phase::Running,
         // Another program has paused the VM or is debugging it, and will resume it.
-        RunState::paused
-        | RunState::debug
-        | RunState::save_vm
-        | RunState::restore_vm
-        | RunState::finish_migrate
-        | RunState::colo => Phase::Paused,
-        RunState::suspended => Phase::Asleep,
-        RunState::prelaunch | RunState::inmigrate => Phase::Starting,
-        RunState::shutdown
-        | RunState::guest_panicked
-        | RunState::internal_error
-        | RunState::io_error
-        | RunState::postmigrate
-        | RunState::watchdog => Phase::Ended(format!("{state:?}").replace('_', "-")),
-    }
-}
-
-/// `chardev-add` with a back end as plain JSON, because the key of the reconnect interval differs between versions.
-#[derive(Debug, Clone, serde::Serialize)]
-struct ChardevAdd {
-    id: String,
-    backend: serde_json::Value,
-}
-
-impl qapi::Command for ChardevAdd {
-    type Ok = serde_json::Value;
-    const NAME: &'static str = "chardev-add";
-    const ALLOW_OOB: bool = false;
-}
-
-fn failure(dir: &VmDir, request: &'static str, error: qapi::ExecuteError) -> VmmError {
-    match error {
-        qapi::ExecuteError::Qapi(error) => VmmError::Refused {
-            kind: KIND,
-            request,
-            answer: error.desc,
-        },
-        qapi::ExecuteError::Io(error)
-            if matches!(
-                error.kind(),
-                std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut
-            ) =>
-        {
-            VmmError::NoAnswer {
-                kind: KIND,
-                request,
-                socket: dir.api_socket(),
-                seconds: ANSWER_TIMEOUT.as_secs(),
-            }
+        "paused" | "debug" | "save-vm" | "restore-vm" | "finish-migrate" | "colo" => Phase::Paused,
+        "suspended" => Phase::Asleep,
+        "prelaunch" | "inmigrate" => Phase::Starting,
+        "shutdown" | "guest-panicked" | "internal-error" | "io-error" | "postmigrate" | "watchdog" => {
+            Phase::Ended(state.into())
         }
-        qapi::ExecuteError::Io(error) => VmmError::io("talking to QMP", dir.api_socket())(error),
-    }
+        _ => return None,
+    })
 }
 
 /// Ends a QEMU whose guest has powered off. Version 7.2 can hang for good if a request of QMP arrives while it exits.

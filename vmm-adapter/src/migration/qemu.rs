@@ -22,31 +22,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The most by which a guest is slowed down, percent.
 const THROTTLE_MAX: u32 = 90;
 
-/// The commands of a move differ between versions of QEMU, and its events must be seen when they come. So they are plain JSON.
 impl Monitor<'_> {
-    fn tell(&mut self, command: &str, arguments: &Value) -> Result<(), VmmError> {
-        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
-        self.expect_answer(STEP_TIMEOUT);
-        self.qmp.inner_mut().write_all(line.as_bytes()).map_err(ended)
-    }
-
+    /// Runs a command that may take as long as a step of a move.
     pub(crate) fn ask(&mut self, request: &'static str, arguments: Value) -> Result<Value, VmmError> {
-        self.tell(request, &arguments)?;
-        loop {
-            let mut line = Vec::new();
-            self.qmp.inner_mut().read_until(b'\n', &mut line).map_err(ended)?;
-            let mut message: Value = serde_json::from_slice(&line).map_err(ended)?;
-            if let Some(answer) = message["error"]["desc"].as_str().map(str::to_owned) {
-                return Err(VmmError::Refused {
-                    kind: VmmKind::Qemu,
-                    request,
-                    answer,
-                });
-            }
-            if let Some(answer) = message.get_mut("return") {
-                return Ok(answer.take());
-            }
-        }
+        self.call(request, &arguments, STEP_TIMEOUT).map_err(ended)?
     }
 
     /// Waits until the `status` in the answer to a query is none of these, and returns it.
@@ -69,20 +48,19 @@ impl Monitor<'_> {
 
     /// Follows a copy to its end. QEMU answers nothing while it sends the last memory, but tells when the guest stops.
     fn follow(&mut self, copying: &Copying<'_>) -> Result<(), VmmError> {
-        self.qmp
-            .inner()
-            .get_ref_write()
+        self.socket()
             .set_read_timeout(Some(PROGRESS_INTERVAL))
             .map_err(ended)?;
         let (mut line, mut asked) = (Vec::new(), None::<Instant>);
         loop {
-            match self.qmp.inner_mut().read_until(b'\n', &mut line) {
+            match self.reader.read_until(b'\n', &mut line) {
                 Err(error)
                     if error.kind() == ErrorKind::WouldBlock
                         && asked.is_none_or(|at| at.elapsed() < STEP_TIMEOUT) =>
                 {
                     if asked.is_none() {
-                        self.tell("query-migrate", &json!({}))?;
+                        self.send("query-migrate", &json!({}), STEP_TIMEOUT)
+                            .map_err(ended)?;
                         asked = Some(Instant::now());
                     }
                     continue;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{ANSWER_BYTES_MAX, Answer, Monitor};
+use super::monitor::{ANSWER_BYTES_MAX, Answer, Monitor};
 use crate::qemu_arguments::AGENT_ID;
 use crate::runtime::VmDir;
 use crate::{RuntimeRoot, VmmKind, backend};
@@ -26,8 +26,7 @@ const ERROR_CHARS_MAX: usize = 200;
 impl Monitor<'_> {
     /// Whether a program in the guest has opened the agent's port.
     pub(super) fn has_agent(&mut self) -> bool {
-        let chardevs = self.execute("query-chardev", &qapi::qmp::query_chardev {});
-        chardevs
+        self.chardevs()
             .iter()
             .flatten()
             .any(|chardev| chardev.label == AGENT_ID && chardev.frontend_open)

@@ -1,8 +1,9 @@
 //! The adapter against a stand-in for QMP.
 
-use std::io::{BufReader, Write};
-use std::os::unix::net::UnixListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
 
+use super::monitor::{ANSWER_BYTES_MAX, Answer};
 use super::*;
 use crate::process::spawn_detached;
 
@@ -16,6 +17,7 @@ fn serve(listener: &UnixListener, mut reply: impl FnMut(&str) -> serde_json::Val
         for line in BufReader::new(stream.try_clone().unwrap()).lines() {
             let command: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
             let answer = reply(command["execute"].as_str().unwrap());
+            writeln!(stream, "{}", json!({ "event": "RESUME" })).unwrap();
             writeln!(stream, "{}", json!({ "return": answer })).unwrap();
         }
     }
@@ -51,7 +53,8 @@ fn a_silent_qemu_is_ended_only_if_its_guest_has_powered_off() {
 /// If a suspended guest counted as ended, it would be killed.
 #[test]
 fn only_a_guest_that_can_not_continue_has_ended() {
-    let state = |text: &str| phase(serde_json::from_value(json!(text)).unwrap());
+    let state = |text: &str| phase(text).unwrap();
+    assert_eq!(phase("of-a-later-version"), None);
     assert_eq!(state("suspended"), Phase::Asleep);
     for can_continue in [
         "running",
