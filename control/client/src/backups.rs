@@ -1,13 +1,9 @@
 //! The requests about the repositories and schedules of backups that a node keeps.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 use unibody_state::{BackupJob, BackupRepository, BackupRule, BackupSchedule, Retention, Timing};
 use utoipa::ToSchema;
 
-/// How long a scheduled run may take to end when its node asks for that.
-pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Says that a scheduled run could not prune beside another program. A process prints it, and a task's result has it as a key.
 pub const UNPRUNED: &str = "unpruned";
 

@@ -110,6 +110,7 @@ pub enum LocalRequest {
         count: u64,
     },
     /// Report the node's scheduled backups, and let them go on. The leader asks this.
+    // Only leaders of version 0.4.0 do, and later nodes refuse.
     Backups {
         /// The ticket in the node's last answer. With any other, the request only reports.
         ticket: u64,
@@ -126,8 +127,6 @@ impl LocalRequest {
             Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet => true,
             Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } | AwaitLedger { .. } => true,
             Vm { act, .. } => matches!(act, VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. }),
-            // It renews a lease, which is safe to repeat.
-            Backups { start, .. } => start.is_none(),
             _ => false,
         }
     }

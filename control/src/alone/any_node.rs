@@ -2,9 +2,7 @@
 //! run on other threads, and send each of their steps to the agent's.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use unibody_client::backups::BackupOrder;
 use unibody_client::snapshots::Survey;
 use unibody_client::text::chain;
 use unibody_dataplane::ids::DiskUuid;
@@ -14,7 +12,7 @@ use super::{Alone, Handle};
 use crate::error::NodeError;
 use crate::spawn::spawn;
 use crate::state_store::file::ExecuteError;
-use crate::volumes::backups::{Answer, Dispatcher, NoAnswer, Nodes, Processes, Runs};
+use crate::volumes::backups::{Scheduler, Servers};
 use crate::volumes::snapshots::{self, CHORES_INTERVAL, Chores, Cutting, Surveyed};
 use crate::volumes::verify;
 use crate::volumes::{AnyNode, Failed};
@@ -83,43 +81,26 @@ impl AnyNode for Handle {
     }
 }
 
-/// A node by itself gives all scheduled backups to itself.
-struct OnlyNode<'a>(&'a Handle, &'a Runs);
-
-impl Nodes for OnlyNode<'_> {
-    fn me(&self) -> NodeId {
-        NodeId::LOCAL
-    }
-
-    fn ask(&self, _: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer> {
-        Ok(self.1.answer(ticket, start, Instant::now()))
-    }
-
-    fn state_if_leading(&self) -> Option<Arc<State>> {
-        self.0.state().ok()
-    }
-}
-
 impl Alone {
     /// Starts the thread for schedules and expiry. It ends with the node.
     pub(super) fn start_chores(&self) -> std::io::Result<()> {
         let (any_node, mut chores) = (self.handle.clone(), Chores::default());
         let control = self.options.control.iter();
-        let (runs, mut dispatcher) = (Runs::default(), Dispatcher::default());
-        let mut processes = Processes::new(runs.clone());
-        processes.node = control.map(|path| ("UNIBODY_CONTROL", path.into())).collect();
-        let look = |state: Arc<State>| (Chores::are_possible(&state), Arc::clone(&state.backups));
+        let servers = Servers {
+            me: NodeId::LOCAL,
+            environment: control.map(|path| ("UNIBODY_CONTROL", path.into())).collect(),
+            silence: Default::default(),
+        };
+        let mut scheduler = Scheduler::default();
         spawn("chores", move || {
-            while let Ok((are_possible, backups)) = any_node.state().map(look) {
-                let (node, now) = (OnlyNode(&any_node, &runs), crate::clock::now());
-                if dispatcher.has_work(&backups, now)
-                    && let Some(late) = dispatcher.round(&node, &[NodeId::LOCAL], Instant::now(), now)
-                {
-                    // The next round tries again.
-                    AnyNode::commit(&any_node, late).ok();
-                }
-                if processes.have_work() {
-                    processes.step(&any_node, None);
+            while let Ok(state) = any_node.state() {
+                let now = crate::clock::now();
+                let (are_possible, has_backups) =
+                    (Chores::are_possible(&state), scheduler.has_work(&state, now));
+                // A commit would have to copy a state that is still in use.
+                drop(state);
+                if has_backups {
+                    scheduler.round(&any_node, &servers, now).ok();
                 }
                 if are_possible {
                     chores.run(&any_node, crate::clock::now());

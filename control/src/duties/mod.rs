@@ -56,7 +56,6 @@ impl Duties {
         runtime.spawn(tasks::supervisor::run(handle(), self.running.clone()));
         runtime.spawn(history::record(handle(), Arc::clone(self)));
         runtime.spawn(volumes::verify_replicas(handle(), member.keeper()));
-        runtime.spawn(backups::run(handle(), member.backups()));
         runtime.spawn(console::keep(Arc::clone(relay)));
         runtime.spawn(publish::run(
             Arc::clone(relay),
@@ -67,6 +66,6 @@ impl Duties {
         runtime.spawn(balancer::run(handle(), self.minutes.clone(), member.reports()));
         runtime.spawn(volumes::do_chores(handle()));
         runtime.spawn(standbys::run(handle()));
-        runtime.spawn(backups::dispatch(handle(), member.backups()));
+        runtime.spawn(backups::run(handle()));
     }
 }

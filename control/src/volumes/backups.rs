@@ -1,18 +1,14 @@
 //! The part that nodes have in backups: they keep repositories and schedules, and start the runs that are due.
 //!
-//! * `dispatch`: the leader gives runs to nodes; `runs`: a node accepts them; `processes`: it carries them out, in a
-//!   cluster as `tasks`
+//! * `scheduler`: starts the runs and records their outcomes; `tasks`, `process`: the two forms of a run
 
-mod dispatch;
-mod processes;
-mod runs;
+mod process;
+mod scheduler;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use dispatch::{Dispatcher, NoAnswer, Nodes};
-pub(crate) use processes::Processes;
-pub(crate) use runs::{Answer, Runs};
+pub(crate) use scheduler::{Scheduler, Servers};
 use serde_json::{Value, json};
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_client::calendar::{Calendar, Period};
@@ -26,10 +22,13 @@ use crate::volumes::{AnyNode, Failed};
 const RETRY_SECONDS: u64 = 1800;
 /// A run that takes so long is reported, and a prune waits no longer for a pause. Seconds.
 const LONG_SECONDS: u64 = 24 * 3600;
-/// Recorded as the error of a schedule whose first run still waits or runs.
+/// Recorded as the error of a schedule whose first run still waits or runs. The text is part of the control state's format.
 const FIRST_IS_LATE: &str = "its first run has not finished in time";
 /// Most schedules that `status` names.
 const WARNINGS_MAX: usize = 10;
+
+/// How a run has ended: whether it had to leave out a prune, or why it has failed.
+type Outcome = Result<bool, String>;
 
 /// Carries out a request, and returns its answer.
 pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<Value, Failed> {

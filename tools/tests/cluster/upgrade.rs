@@ -1,9 +1,9 @@
-//! A cluster of a released version is upgraded node by node. `cargo xtask test --full` builds the releases.
+//! A cluster of a released version is upgraded node by node. The suite `upgrades` builds the releases.
 
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use unibody_harness::{Plan, Signal, can_run, program_path, run, stamps};
+use unibody_harness::{Plan, Signal, can_run, program_path, run, stamps, words};
 use unibody_vmm_adapter::{VmmKind, guest};
 
 use super::load::Load;
@@ -215,4 +215,45 @@ fn a_guest_of_2ecf6605_with_uefi_a_display_and_a_cdrom_migrates() {
         ],
     );
     assert!(cluster.status(1)["vms"][0]["pending"].is_null());
+}
+
+#[test]
+fn scheduled_backups_go_on_beside_34ac7578_under_a_leader_of_either_version() {
+    let Some(old) = release("34ac7578") else {
+        return eprintln!("SKIPPED the backups in an upgrade: they need 34ac7578 in UNIBODY_RELEASES");
+    };
+    let mut cluster = Plan {
+        program: Some(old.clone()),
+        ..Plan::with(&[])
+    }
+    .start(3, 3);
+    cluster.wait(1, "backups are tasks", |status| status["format"] == 23);
+    cluster.shell("echo secret >password");
+    let (repository, password) = (cluster.str("repository"), cluster.str("password"));
+    cluster.run(
+        1,
+        &words(&format!(
+            "backup connect --to {repository} --password-file {password}"
+        )),
+    );
+    let new = program_path();
+    for (volume, leads, owns) in [("a", &old, &new), ("b", &new, &old)] {
+        for node in 1..=3 {
+            cluster.kill(node);
+            cluster.restart_with(node, leads);
+        }
+        let leader = unibody_harness::wait("a leader", || cluster.leader(1));
+        let owner = leader % 3 + 1;
+        cluster.kill(owner);
+        cluster.restart_with(owner, owns);
+        cluster.run(owner, &["volume", "create", volume, "--size", "1M"]);
+        stamps(&cluster.attach(owner, volume), "--fill", "1", "1M");
+        cluster.run(owner, &["backup", "schedule", volume, "--weekly", "1"]);
+        let last = unibody_harness::wait("the run is recorded", || {
+            let settings = cluster.json(owner, &words("backup schedule"));
+            settings["schedules"].as_array()?.last()?.get("last").cloned()
+        });
+        assert!(last["error"].is_null(), "{last}");
+        cluster.run(owner, &["backup", "verify", volume]);
+    }
 }

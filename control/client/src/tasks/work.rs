@@ -375,6 +375,11 @@ impl Work {
         }
     }
 
+    /// The work of an open task, and the numbers of the volumes that it deletes. `None` also if a later version has submitted it.
+    pub fn of(task: &unibody_state::Task) -> Option<(Work, Vec<u32>)> {
+        serde_json::from_str(&task.order.work.0).ok()
+    }
+
     /// The least role that may ask for it.
     pub fn role(&self) -> Role {
         match self {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use unibody_client::api::NewVolume;
 use unibody_client::room::Room;
-use unibody_client::tasks::PIECE_BYTES;
+use unibody_client::tasks::{PIECE_BYTES, Work};
 use unibody_dataplane::ids::BLOCK;
 use unibody_state::{FULL_PERCENT, TaskOutcome, TaskState, TaskStep, planner, scratch_volume};
 
@@ -26,7 +26,7 @@ use crate::api::extract::{JsonBody, Making, Path, Query};
 use crate::api::{Api, Done, Reply, volumes};
 use crate::clock::now;
 use crate::cluster::handle::volumes::attach;
-use crate::duties::tasks::{attempt, choose_node, process, work};
+use crate::duties::tasks::{attempt, choose_node, process};
 use crate::failure::{Failure, bad_request, conflict, forbidden, unavailable};
 use crate::volumes::snapshots::{check_fill, fills};
 
@@ -115,7 +115,7 @@ pub(in crate::api) async fn upload(
     }
     if offset == 0
         && length < task.order.upload
-        && let Some((work, _)) = work(task)
+        && let Some((work, _)) = Work::of(task)
         && let Some(why) = super::preview::refusal(&api, &who, work, &piece).await
     {
         api.propose(attempt(&id, 0).step(now(), TaskStep::End(TaskOutcome::failed(&why))))

@@ -20,7 +20,7 @@ use super::{Api, Reply, activity};
 use crate::access::Identity;
 use crate::clock::now;
 use crate::cluster::handle::propose::check_format;
-use crate::duties::tasks::{Running, attempt, work};
+use crate::duties::tasks::{Running, attempt};
 use crate::failure::{Failure, name_of};
 
 fn find<'a>(state: &'a Control, id: &str) -> Result<&'a Task, Failure> {
@@ -42,7 +42,9 @@ fn summary(state: &Control, id: &str, task: &Task, running: &Running) -> TaskSum
             .cloned()
             .unwrap_or_default(),
     );
-    let awaited = (task.state == TaskState::Uploading).then(|| work(task)).flatten();
+    let awaited = (task.state == TaskState::Uploading)
+        .then(|| Work::of(task))
+        .flatten();
     TaskSummary {
         id: id.into(),
         number: task.number,

@@ -35,7 +35,6 @@ fn timeout(request: &LocalRequest) -> Duration {
         | LocalRequest::Disks
         | LocalRequest::Pressure
         | LocalRequest::Quiet
-        | LocalRequest::Backups { .. }
         | LocalRequest::Lacks { .. }
         | LocalRequest::Volume { .. }
         | LocalRequest::Vm {

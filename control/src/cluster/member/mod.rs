@@ -54,7 +54,6 @@ use crate::shutdown;
 use crate::state_store::Follower;
 use crate::vm_host::VmHost;
 use crate::vms::{self, Check, Checker, Context, VmController};
-use crate::volumes::backups::Runs;
 
 /// Pause between two ticks, in which the agent does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
@@ -83,7 +82,6 @@ pub struct Member {
     address: SocketAddr,
     users: Option<tokio::sync::mpsc::Receiver<TcpStream>>,
     reports: Arc<Reports>,
-    backups: Runs,
     restart: Restart,
     shutdown: shutdown::Clock,
     power_off: Option<PowerOff>,
@@ -216,7 +214,6 @@ impl Member {
             address,
             users: Some(users),
             reports,
-            backups: Runs::default(),
             restart,
             shutdown: shutdown::Clock::default(),
             power_off: None,
@@ -263,11 +260,6 @@ impl Member {
     /// The place for the nodes' reports about their disks, which the leader uses.
     pub(crate) fn reports(&self) -> Arc<Reports> {
         Arc::clone(&self.reports)
-    }
-
-    /// The scheduled backups that this node has accepted.
-    pub(crate) fn backups(&self) -> Runs {
-        self.backups.clone()
     }
 
     /// How much copying slows the guests down.

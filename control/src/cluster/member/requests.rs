@@ -1,7 +1,5 @@
 //! Answers [`LocalRequest`]s, and puts together the status of the node.
 
-use std::time::Instant;
-
 use serde_json::Value;
 use tokio::sync::oneshot::Sender;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
@@ -68,9 +66,10 @@ impl Member {
             }
             LocalRequest::Cut { volumes, purpose } => return self.cut(volumes, purpose, reply),
             LocalRequest::Survey { survey } => return self.survey(survey, reply),
-            LocalRequest::Backups { ticket, start } => {
-                value(self.backups.answer(ticket, start, Instant::now()))
-            }
+            // After these first two words, a leader of version 0.4.0 keeps all runs on its own node.
+            LocalRequest::Backups { .. } => Err(NodeError::Wrong(
+                "unknown variant `backups`: scheduled backups are tasks, see `unibody task list`".into(),
+            )),
             LocalRequest::AwaitLedger { count } => {
                 let ledgers = self.agent.ledgers.clone();
                 // Without a thread the reply is dropped, and the caller goes on.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use unibody_client::tasks::runner::Assignment;
 use unibody_client::tasks::{Progress, VmVerb, Work};
-use unibody_state::{Attempt, NodeId, Secret, State, Task};
+use unibody_state::{Attempt, NodeId, Secret, State};
 
 use crate::cluster::handle::ClusterHandle;
 
@@ -37,11 +37,6 @@ pub(crate) fn attempt(id: &str, number: u32) -> Attempt {
         task: id.into(),
         number,
     }
-}
-
-/// The work of an open task, and [`doomed`]. `None` also if a later version has submitted it.
-pub(crate) fn work(task: &Task) -> Option<(Work, Vec<u32>)> {
-    serde_json::from_str(&task.order.work.0).ok()
 }
 
 /// The numbers of the volumes of the VMs that are to be deleted. They are stored beside the work, since another VM may have such a name

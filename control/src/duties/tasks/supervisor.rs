@@ -18,7 +18,7 @@ use unibody_state::{
     SnapshotCommand, State, Task, TaskOutcome, TaskState, TaskStep, Volume,
 };
 
-use super::{Running, attempt, choose_node, process, work};
+use super::{Running, attempt, choose_node, process};
 use crate::clock::now;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::handle::volumes::check_unused;
@@ -52,7 +52,7 @@ fn queue(task: &Task) -> Queue {
             .iter()
             .all(|source| matches!(source, Source::Image(_)))
     };
-    match work(task).map(|(work, _)| work) {
+    match Work::of(task).map(|(work, _)| work) {
         Some(work @ Work::CreateVm(_)) if only_clones(&work) => Queue::Quick,
         Some(Work::CloneVm(_) | Work::DeleteVm(_) | Work::AddDisk(_) | Work::ConnectRepository(_)) => {
             Queue::Quick
@@ -114,7 +114,7 @@ async fn outcome(
     attempt: &Attempt,
     task: &Task,
 ) -> TaskOutcome {
-    let Some((work, doomed)) = work(task) else {
+    let Some((work, doomed)) = Work::of(task) else {
         return TaskOutcome::failed("its node runs an older version of the program: upgrade it");
     };
     if let Work::DeleteVm(deletion) = &work
@@ -212,7 +212,7 @@ async fn carry_out(handle: ClusterHandle, running: Sender<Running>, id: String, 
 /// Whether a task is the run of a schedule that has ended.
 fn is_unscheduled(state: &State, task: &Task) -> bool {
     task.order.kind == SCHEDULED_BACKUP
-        && matches!(work(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job || one.paused))
+        && matches!(Work::of(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job || one.paused))
 }
 
 /// Whether a task is a round of a standby that has ended, or reads backups while its end waits. Its repository may hang.
@@ -221,9 +221,9 @@ fn is_needless_round(state: &State, task: &Task) -> bool {
         other.state == TaskState::Waiting
             && other.standby() == task.standby()
             && (other.number > task.number || task.order.kind == STANDBY_ROUND)
-            && matches!(work(other), Some((Work::Standby(work), _)) if work.force || work.action == StandbyAction::Remove)
+            && matches!(Work::of(other), Some((Work::Standby(work), _)) if work.force || work.action == StandbyAction::Remove)
     };
-    let reads = || matches!(work(task), Some((Work::Standby(work), _)) if !work.force && work.action.applies_backups());
+    let reads = || matches!(Work::of(task), Some((Work::Standby(work), _)) if !work.force && work.action.applies_backups());
     task.order.kind == STANDBY_ROUND && !state.standbys.contains_key(&task.order.subject)
         || task.standby().is_some() && state.tasks.values().any(ends) && reads()
 }

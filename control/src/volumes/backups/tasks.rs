@@ -1,30 +1,30 @@
-//! The runs of schedules as tasks.
-//!
-//! A task outlives the order for which a node has submitted it, as when that node restarts. Its id names its schedule, so the
-//! node with the next order follows it instead of submitting another.
+//! The run of a schedule as a task. Since control format 21.
 
 use serde_json::{Value, json};
 use unibody_client::backups::{BackupOrder, UNPRUNED};
 use unibody_client::tasks::Work;
 use unibody_state::{
-    Attempt, Command, NodeId, SCHEDULED_BACKUP, State, Task, TaskOrder, TaskState, TaskStep,
+    Attempt, BackupSchedule, Command, NodeId, SCHEDULED_BACKUP, State, Task, TaskOrder, TaskState, TaskStep,
 };
 
-/// The task for an order: its id, and the command that submits it unless it is open already.
-pub(super) fn for_order(state: &State, order: &BackupOrder, node: NodeId) -> (String, Option<Command>) {
+use super::Outcome;
+
+/// The id of a schedule's next task, and the command that submits it.
+///
+/// The id follows from the state, so a repeated submission, or that of a deposed leader, starts no second run. Nodes of version
+/// 0.4.0 find a schedule's open task by the first digest.
+pub(super) fn submit(
+    state: &State,
+    schedule: &BackupSchedule,
+    order: &BackupOrder,
+    node: NodeId,
+) -> (String, Command) {
     let BackupOrder { job, time, prune } = order;
-    let digest = blake3::hash(json!([job, prune]).to_string().as_bytes());
-    let prefix = format!("backup-{}-", &digest.to_hex()[..16]);
-    // Users choose the ids of their tasks, but not this kind.
-    let is_open =
-        |task: &Task| task.order.kind == SCHEDULED_BACKUP && !task.state.has_ended() && !task.is_cancelled;
-    if let Some((id, _)) = state
-        .tasks
-        .iter()
-        .find(|(id, task)| id.starts_with(&prefix) && is_open(task))
-    {
-        return (id.clone(), None);
-    }
+    let digest = |value: Value| blake3::hash(value.to_string().as_bytes()).to_hex()[..16].to_owned();
+    let prefix = format!("backup-{}-", digest(json!([job, prune])));
+    let earlier = state.tasks.iter().filter(|(id, _)| id.starts_with(&prefix));
+    let latest = earlier.map(|(_, task)| task.number).max();
+    let id = prefix + &digest(json!([schedule.last, latest]));
     let (subject, title) = match prune {
         true => (String::new(), "Free the space of expired backups".into()),
         false => (job.name.clone(), format!("Scheduled backup of {}", job.name)),
@@ -33,22 +33,26 @@ pub(super) fn for_order(state: &State, order: &BackupOrder, node: NodeId) -> (St
         repeats: !prune,
         ..Work::ScheduledBackup(order.clone()).automatic(SCHEDULED_BACKUP, subject, title, *time)
     };
-    let id = format!("{prefix}{time:x}");
-    let command = step(&id, TaskStep::Submit(new.into(), node));
-    (id, Some(command))
-}
-
-/// The command for a step that needs no particular attempt.
-pub(super) fn step(id: &str, step: TaskStep) -> Command {
-    Attempt {
-        task: id.into(),
+    let attempt = Attempt {
+        task: id.clone(),
         number: 0,
-    }
-    .step(crate::clock::now(), step)
+    };
+    (id, attempt.step(*time, TaskStep::Submit(new.into(), node)))
 }
 
-/// For a task that has ended: why it has failed, or whether it had to leave out a prune.
-pub(super) fn outcome(task: &Task) -> Option<Result<bool, String>> {
+/// The runs that have neither ended nor been cancelled, with the ids of their tasks.
+pub(super) fn open(state: &State) -> impl Iterator<Item = (&String, BackupOrder)> {
+    let is_open =
+        |task: &Task| task.order.kind == SCHEDULED_BACKUP && !task.state.has_ended() && !task.is_cancelled;
+    let open = state.tasks.iter().filter(move |(_, task)| is_open(task));
+    open.filter_map(|(id, task)| match Work::of(task)? {
+        (Work::ScheduledBackup(order), _) => Some((id, order)),
+        _ => None,
+    })
+}
+
+/// The outcome of a task that has ended.
+pub(super) fn outcome(task: &Task) -> Option<Outcome> {
     let result = || serde_json::from_str::<Value>(task.outcome.result.as_ref()?).ok();
     match task.state {
         TaskState::Done => Some(Ok(result().is_some_and(|result| result[UNPRUNED] == true))),

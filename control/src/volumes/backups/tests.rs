@@ -1,18 +1,23 @@
-//! Schedules in virtual time. The runs have no processes: a test ends them.
+//! Schedules in virtual time, on a real control state. The tasks have no runners: a test ends them.
 
 use std::cell::RefCell;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use unibody_client::api::ClusterStatus;
-use unibody_client::backups::BackupOrder;
+use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{add_disk, attach, create_volume, numbered_node};
-use unibody_state::{BackupRepository, FORMAT, NodeId, Retention, State, TaskOutcome, TaskStep, Timing};
+use unibody_state::{
+    BackupRepository, Disk, FORMAT, FORMAT_WITH_BACKUP_RULES, Named, NodeId, Purpose, Retention, State,
+    TaskOutcome, TaskStep, Timing,
+};
 
-use super::dispatch::SILENCE;
-use super::runs::LEASE;
+use super::scheduler::{FAILOVER_TIMEOUT, SUBMIT_SECONDS};
 use super::*;
+use crate::duties::tasks::attempt;
+use crate::volumes::snapshots::Surveyed;
 
 /// 2026-12-28, a Monday, at midnight.
 const MONDAY: u64 = 1_798_416_000;
@@ -56,45 +61,54 @@ fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {
     assert!(is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS));
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Link {
-    Works,
-    LosesAnswers,
-    /// Requests that start a run arrive when the test says so.
-    DelaysStarts,
-    Older,
-}
-
 /// Three nodes, of which the first leads.
 struct World {
     state: State,
-    runs: [Runs; 3],
-    links: [Link; 3],
-    delayed: RefCell<Vec<(u64, Option<BackupOrder>)>>,
-    has_majority: bool,
-    leader: Dispatcher,
-    at: Instant,
+    leader: Scheduler,
+    silence: [Duration; 3],
+    /// Whether a command is committed. The others are kept in `delayed`.
+    commits: fn(&Command) -> bool,
+    delayed: Vec<Command>,
+    events: Vec<String>,
     now: u64,
 }
 
-impl Nodes for World {
-    fn me(&self) -> NodeId {
-        NodeId(1)
+impl AnyNode for RefCell<&mut World> {
+    fn state(&self) -> Result<Arc<State>, Failed> {
+        Ok(self.borrow().state.clone().into())
     }
 
-    fn ask(&self, node: NodeId, ticket: u64, start: Option<BackupOrder>) -> Result<Answer, NoAnswer> {
-        let n = node.0 as usize - 1;
-        match self.links[n] {
-            Link::Older => return Err(NoAnswer::Older),
-            Link::DelaysStarts if start.is_some() => self.delayed.borrow_mut().push((ticket, start)),
-            Link::LosesAnswers => _ = self.runs[n].answer(ticket, start, self.at),
-            _ => return Ok(self.runs[n].answer(ticket, start, self.at)),
+    fn commit(&self, command: Command) -> Result<(), Failed> {
+        let mut world = self.borrow_mut();
+        if !(world.commits)(&command) {
+            world.delayed.push(command);
+            return Err("no answer".into());
         }
-        Err(NoAnswer::Silent)
+        Ok(world.state.apply(&command).map(drop)?)
     }
 
-    fn state_if_leading(&self) -> Option<Arc<State>> {
-        self.has_majority.then(|| self.state.clone().into())
+    fn report(&self, _: &str, text: String) {
+        self.borrow_mut().events.push(text);
+    }
+
+    fn cut(&self, _: &[Named], _: &Purpose) -> Result<(), Failed> {
+        unreachable!()
+    }
+
+    fn delete_volume(&self, _: &Named) -> Result<(), Failed> {
+        unreachable!()
+    }
+
+    fn plan(&self, _: &Arc<State>, _: u32, _: u32, _: Option<&str>) -> Result<Vec<Vec<DiskUuid>>, Failed> {
+        unreachable!()
+    }
+
+    fn fills(&self, _: &Arc<State>) -> Vec<(Disk, u64)> {
+        unreachable!()
+    }
+
+    fn survey(&self, _: &Arc<State>, _: &Survey) -> Vec<Option<Surveyed>> {
+        unreachable!()
     }
 }
 
@@ -140,48 +154,61 @@ impl World {
         }
         World {
             state,
-            runs: Default::default(),
-            links: [Link::Works; 3],
-            delayed: RefCell::default(),
-            has_majority: true,
-            leader: Dispatcher::default(),
-            at: Instant::now(),
+            leader: Scheduler::default(),
+            silence: Default::default(),
+            commits: |_| true,
+            delayed: Vec::new(),
+            events: Vec::new(),
             now: MONDAY,
         }
     }
 
-    /// Makes a round after so many seconds. Returns what each node runs; `-` is a prune.
+    /// Makes a round after so many seconds. Returns the open tasks of each node; `-` is a prune.
     fn after(&mut self, seconds: u64) -> [String; 3] {
-        (self.at, self.now) = (self.at + Duration::from_secs(seconds), self.now + seconds);
-        let mut leader = std::mem::take(&mut self.leader);
-        if leader.has_work(&self.state.backups, self.now) {
-            let late = leader.round(self, &[1, 2, 3].map(NodeId), self.at, self.now);
-            self.state.apply_all(late);
+        self.now += seconds;
+        let (mut leader, now) = (std::mem::take(&mut self.leader), self.now);
+        let servers = Servers {
+            me: NodeId(1),
+            environment: vec![("UNIBODY_API", "none".into())],
+            silence: (1..).map(NodeId).zip(self.silence).collect(),
+        };
+        if leader.has_work(&self.state, now) {
+            leader.round(&RefCell::new(&mut *self), &servers, now).ok();
         }
         self.leader = leader;
-        let name = |order: BackupOrder| {
-            if order.prune {
-                "-".to_owned()
-            } else {
-                order.job.name
-            }
+        let mut open =
+            Vec::from_iter(tasks::open(&self.state).map(|(id, order)| (&self.state.tasks[id], order)));
+        open.sort_by_key(|(task, _)| task.number);
+        [1, 2, 3].map(|node| {
+            let here = open.iter().filter(|(task, _)| task.node == NodeId(node));
+            here.map(|(_, order)| if order.prune { "-" } else { &order.job.name })
+                .collect()
+        })
+    }
+
+    /// Begins the open task of a schedule, if it has one, and takes these steps.
+    fn steps<const N: usize>(&mut self, name: char, steps: [TaskStep; N]) {
+        let open = tasks::open(&self.state).find(|(_, order)| order.job == job(name));
+        let Some(id) = open.map(|(id, _)| id.clone()) else {
+            return;
         };
-        self.runs
-            .each_ref()
-            .map(|runs| runs.orders().into_iter().map(name).collect())
+        let task = Arc::clone(&self.state.tasks[&id]);
+        self.state
+            .apply_all([attempt(&id, task.attempt).step(self.now, TaskStep::Begin(task.node))]);
+        self.state
+            .apply_all(steps.map(|step| attempt(&id, task.attempt + 1).step(self.now, step)));
     }
 
     fn end(&mut self, name: char, is_unpruned: bool) {
-        for runs in &self.runs {
-            if let Some(BackupOrder { job, time, prune }) =
-                runs.orders().into_iter().find(|one| one.job == job(name))
-            {
-                runs.end(&job, is_unpruned);
-                let run = BackupRun { time, error: None };
-                self.state
-                    .apply_all((!prune).then_some(Command::Backups(BackupCommand::Ran { job, run })));
-            }
-        }
+        let outcome = TaskOutcome {
+            result: Some(json!({ "unpruned": is_unpruned }).to_string()),
+            ..TaskOutcome::default()
+        };
+        self.steps(name, [TaskStep::End(outcome)]);
+    }
+
+    fn last(&self) -> Option<&BackupRun> {
+        self.state.backups.schedules[0].last.as_ref()
     }
 
     /// Gives a volume to another node, as a failover does.
@@ -213,70 +240,81 @@ impl World {
 fn each_owner_has_two_runs_and_keeps_them_under_a_new_leader() {
     let mut world = World::new(["a", "bcd", "e"]);
     assert_eq!(world.after(2), ["a", "bc", "e"]);
-    world.leader = Dispatcher::default();
-    for _ in 0..LEASE.as_secs() {
-        assert_eq!(world.after(2), ["a", "bc", "e"]);
-        assert!(world.runs.iter().all(|runs| runs.has_lease(world.at)));
-    }
+    world.leader = Scheduler::default();
+    assert_eq!(world.after(2), ["a", "bc", "e"]);
     "abe".chars().for_each(|name| world.end(name, false));
     assert_eq!(world.after(2), ["", "cd", ""]);
 }
 
 #[test]
-fn the_run_of_a_silent_node_is_repeated_only_after_its_lease() {
+fn the_run_of_a_lost_node_goes_on_elsewhere_and_is_not_repeated() {
+    let mut world = World::new(["", "a", "bcd"]);
+    world.after(2);
+    world.silence[1] = FAILOVER_TIMEOUT;
+    world.give("a", 1);
+    assert_eq!(world.after(2), ["", "a", "bc"]);
+    world.steps('a', [TaskStep::Lose(NodeId(3))]);
+    world.end('b', false);
+    assert_eq!(world.after(2), ["", "", "ac"]);
+    world.end('a', false);
+    assert_eq!(world.after(2), ["", "", "cd"]);
+    assert_eq!(
+        world.last(),
+        Some(&BackupRun {
+            time: MONDAY + 2,
+            error: None
+        })
+    );
+}
+
+#[test]
+fn the_late_submission_of_a_deposed_leader_starts_nothing() {
     let mut world = World::new(["", "a", ""]);
-    world.after(2);
-    world.links[1] = Link::LosesAnswers;
-    for second in 1..=SILENCE.as_secs() {
-        // A round without a majority does not begin the wait again.
-        world.has_majority = second != LEASE.as_secs();
-        assert_eq!(world.after(1), ["", "a", ""]);
-        assert_eq!(world.runs[1].has_lease(world.at), second < LEASE.as_secs());
-    }
-    assert_eq!(world.after(1)[0], "a");
+    world.commits = |_| false;
+    assert_eq!(world.after(2), [""; 3]);
+    world.leader = Scheduler::default();
+    world.commits = |_| true;
+    world.give("a", 3);
+    assert_eq!(world.after(2), ["", "", "a"]);
+    world.state.apply_all([world.delayed[0].clone()]);
+    assert_eq!(world.after(2), ["", "", "a"]);
 }
 
 #[test]
-fn a_late_request_and_a_leader_without_a_majority_start_nothing() {
-    let mut world = World::new(["", "a", "b"]);
-    world.links[1] = Link::DelaysStarts;
-    assert_eq!(world.after(2), ["", "", "b"]);
-    world.links[1] = Link::Works;
-    world.after(2);
-    let (ticket, start) = world.delayed.take().remove(0);
-    world.runs[1].answer(ticket, start, world.at);
-    assert_eq!(world.after(2), ["", "a", "b"]);
-
-    world.has_majority = false;
-    world.runs[2].end(&job('b'), false);
-    for _ in 0..LEASE.as_secs() {
-        assert_eq!(world.after(1), ["", "a", ""]);
-    }
-    assert!(!world.runs[1].has_lease(world.at));
-}
-
-#[test]
-fn a_run_needs_its_schedule_and_in_a_cluster_a_lease() {
+fn the_outcome_of_a_removed_schedule_does_not_count_for_its_successor() {
     let mut world = World::new(["a", "", ""]);
-    world.after(LONG_SECONDS);
-    let (runs, known) = (&world.runs[0], &*world.state.backups);
-    let (processes, order) = (Processes::new(runs.clone()), runs.orders().remove(0));
-    let goes_on = |known: &Backups, needs_lease: bool| processes.wanted(known, &order, needs_lease).is_some();
-    assert!(goes_on(known, true) && !goes_on(&Backups::default(), true));
-    runs.revoke();
-    assert!(!goes_on(known, true) && goes_on(known, false));
+    world.after(2);
+    world.schedule('a', json!({}), json!({}));
+    world.steps(
+        'a',
+        [TaskStep::Cancel, TaskStep::End(TaskOutcome::failed("stopped"))],
+    );
+    world.after(2);
+    world.schedule('a', json!({ "daily": 1 }), json!({}));
+    assert_eq!(world.after(2)[0], "a");
+    assert_eq!((world.last(), world.events.len()), (None, 0));
 }
 
 #[test]
-fn beside_an_older_node_only_the_leader_has_runs() {
+fn in_an_older_format_the_leader_has_two_processes_that_end_with_their_schedules() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("program");
+    // The runs of a and b last until they are stopped.
+    let script = "#!/bin/sh\nread -r schedule\ncase $schedule in *'\"c\"'*) ;; *) cat; exit 1; esac";
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o700)).unwrap();
+    crate::set_program(program);
     let mut world = World::new(["", "a", "bc"]);
-    world.links[2] = Link::Older;
-    assert_eq!(world.after(2), ["ab", "", ""]);
-    world.links[2] = Link::LosesAnswers;
-    world.after(2);
-    assert_eq!(world.after(SILENCE.as_secs()), ["ab", "", ""]);
-    world.links[2] = Link::Works;
-    assert_eq!(world.after(2), ["ab", "", "c"]);
+    world.state.format = FORMAT_WITH_BACKUP_RULES - 1;
+    let has_run = |world: &mut World| {
+        std::thread::sleep(Duration::from_millis(10));
+        assert_eq!(world.after(0), [""; 3]);
+        world.state.backups.schedules.last().unwrap().last.is_some()
+    };
+    assert!(!(0..20).any(|_| has_run(&mut world)));
+    world.schedule('a', json!({}), json!({}));
+    while !has_run(&mut world) {}
+    assert_eq!((world.last(), world.events.len()), (None, 0));
 }
 
 #[test]
@@ -309,6 +347,16 @@ fn a_first_run_that_hangs_or_waits_raises_an_alert_until_it_ends() {
     assert_eq!(world.alert(), None);
     (0..3).for_each(|_| _ = world.after(2));
     assert!(world.alert().is_some());
+    // Released versions store and read this text.
+    assert_eq!(
+        world.last().unwrap().error.as_deref(),
+        Some("its first run has not finished in time")
+    );
+    assert_eq!(
+        world.events.len(),
+        2,
+        "each run that takes a day is reported once"
+    );
     let said = warnings(&world.state.backups, world.now);
     assert_eq!(
         said.iter()
@@ -319,56 +367,54 @@ fn a_first_run_that_hangs_or_waits_raises_an_alert_until_it_ends() {
     world.end('a', false);
     assert_eq!(world.after(2)[0], "bc");
     "bc".chars().for_each(|name| world.end(name, false));
+    world.after(2);
     assert_eq!(world.alert(), None);
 }
 
 #[test]
-fn a_silent_node_delays_only_what_it_owns_or_may_run() {
-    let mut world = World::new(["abc", "def", ""]);
-    assert_eq!(world.after(2), ["ab", "de", ""]);
-    world.links[1] = Link::LosesAnswers;
-    world.end('a', false);
-    assert_eq!(world.after(2), ["bc", "de", ""]);
-    world.give("d", 3);
-    world.give("f", 3);
-    assert_eq!(world.after(2), ["bc", "de", "f"]);
-    // A new leader does not know what it runs.
-    world.leader = Dispatcher::default();
-    assert_eq!(world.after(2), ["bc", "de", "f"]);
-    assert_eq!(world.after(SILENCE.as_secs())[2], "fd");
+fn a_silent_node_delays_only_what_it_owns() {
+    let mut world = World::new(["a", "bc", ""]);
+    world.silence[1] = FAILOVER_TIMEOUT / 2;
+    assert_eq!(world.after(2), ["a", "", ""]);
+    world.give("b", 1);
+    assert_eq!(world.after(2), ["ab", "", ""]);
+    world.silence[1] = FAILOVER_TIMEOUT;
+    assert_eq!(world.after(2), ["ab", "", "c"]);
 }
 
 #[test]
 fn a_start_without_an_answer_may_have_begun() {
     let mut world = World::new(["", "a", ""]);
-    world.links[1] = Link::DelaysStarts;
+    world.commits = |_| false;
     world.after(2);
-    world.links[1] = Link::LosesAnswers;
+    world.state.apply_all([world.delayed[0].clone()]);
+    world.commits = |_| true;
     world.give("a", 3);
+    assert_eq!(world.after(2), ["", "a", ""]);
+    world.end('a', false);
     assert_eq!(world.after(2), [""; 3]);
-    assert_eq!(world.after(SILENCE.as_secs()), ["", "", "a"]);
 }
 
 #[test]
 fn a_prune_waits_for_the_run_of_a_silent_node() {
     let mut world = World::new(["a", "b", ""]);
     world.after(2);
-    world.links[1] = Link::LosesAnswers;
+    world.silence[1] = FAILOVER_TIMEOUT;
     world.end('a', true);
+    assert_eq!(world.after(2), ["", "b", ""]);
     world.end('b', false);
-    assert_eq!(world.after(2), [""; 3]);
-    assert_eq!(world.after(SILENCE.as_secs()), ["-", "", ""]);
+    assert_eq!(world.after(2), ["-", "", ""]);
 }
 
 #[test]
-fn a_new_leader_waits_out_a_silent_node_before_backups_are_due() {
+fn a_task_that_cannot_be_submitted_counts_as_a_failed_run() {
     let mut world = World::new(["a", "", ""]);
-    world.after(2);
-    world.end('a', false);
-    (world.leader, world.links[1]) = (Dispatcher::default(), Link::LosesAnswers);
-    world.after(2);
-    assert!(world.leader.has_work(&world.state.backups, world.now));
-    assert_eq!(world.after(LONG_SECONDS), ["a", "", ""]);
+    world.commits = |command| !matches!(command, Command::Task(_));
+    let alerts = [2, SUBMIT_SECONDS - 2, 1, 1, 2].map(|seconds| {
+        world.after(seconds);
+        world.alert().is_some()
+    });
+    assert_eq!(alerts, [false, false, false, false, true]);
 }
 
 #[test]
@@ -378,7 +424,7 @@ fn a_schedule_with_a_time_of_day_waits_for_it_also_under_a_new_leader() {
     assert_eq!(world.after(3 * 3600), [""; 3]);
     assert_eq!(world.after(23 * 3600 - 1), [""; 3]);
     assert!(warnings(&world.state.backups, world.now).is_empty());
-    world.leader = Dispatcher::default();
+    world.leader = Scheduler::default();
     assert_eq!(world.after(1)[0], "a");
     world.end('a', false);
     assert_eq!(world.after(24 * 3600 - 1), [""; 3]);
@@ -425,50 +471,35 @@ fn a_leader_that_lacks_the_time_zone_still_backs_up_and_says_so() {
 }
 
 #[test]
-fn an_order_adopts_the_open_task_of_its_schedule_and_learns_its_outcome() {
-    let mut state = World::new(["ab", "", ""]).state;
-    let order = |state: &mut State, name, time, prune| {
-        let (id, submit) = tasks::for_order(
-            state,
-            &BackupOrder {
-                job: job(name),
-                time,
-                prune,
-            },
-            NodeId(1),
-        );
-        state.apply_all(submit);
-        id
-    };
-    let first = order(&mut state, 'a', 1, false);
-    assert_eq!(order(&mut state, 'a', 2, false), first);
-    assert_ne!(order(&mut state, 'a', 2, true), first);
-    assert_ne!(order(&mut state, 'b', 2, false), first);
-    state.apply_all([
-        tasks::step(&first, TaskStep::Begin(NodeId(1))),
-        tasks::step(&first, TaskStep::Cancel),
-    ]);
-    assert_ne!(order(&mut state, 'a', 3, false), first);
-    assert_eq!(tasks::outcome(&state.tasks[&first]), None);
-    let end = TaskStep::End(TaskOutcome {
-        result: Some(json!({ "unpruned": true }).to_string()),
-        ..TaskOutcome::default()
-    });
-    state.apply_all([crate::duties::tasks::attempt(&first, 1).step(4, end)]);
-    assert_eq!(tasks::outcome(&state.tasks[&first]), Some(Ok(true)));
+fn a_failure_is_reported_once_and_kept_until_it_is_committed() {
+    let mut world = World::new(["a", "", ""]);
+    world.after(2);
+    world.steps('a', [TaskStep::End(TaskOutcome::failed("€".repeat(300)))]);
+    world.commits = |command| matches!(command, Command::Task(_));
+    assert_eq!(world.after(2), [""; 3]);
+    world.commits = |_| true;
+    assert_eq!(world.after(2), [""; 3]);
+    assert_eq!(world.last().unwrap().error, Some("€".repeat(133)));
+    assert_eq!(world.after(RETRY_SECONDS)[0], "a");
+    assert_eq!(world.events.len(), 1);
+}
 
-    // Many runs displace each other, but no task of a user.
-    let mut manual = state.tasks[&first].order.clone();
+#[test]
+fn many_runs_displace_each_other_but_no_task_of_a_user() {
+    let mut world = World::new(["a", "", ""]);
+    world.after(2);
+    let (first, task) = world.state.tasks.first_key_value().unwrap();
+    let (first, mut manual) = (first.clone(), task.order.clone());
     manual.kind = "backup".into();
-    state.apply_all(
-        [TaskStep::Submit(manual.into(), NodeId(1)), TaskStep::Cancel]
-            .map(|step| tasks::step("manual", step)),
-    );
-    for time in 5..300 {
-        let id = order(&mut state, 'a', time, false);
-        state.apply_all([tasks::step(&id, TaskStep::Cancel)]);
+    let steps = [TaskStep::Submit(manual.into(), NodeId(1)), TaskStep::Cancel];
+    world
+        .state
+        .apply_all(steps.map(|step| attempt("manual", 0).step(0, step)));
+    for _ in 0..300 {
+        world.end('a', false);
+        assert_eq!(world.after(LONG_SECONDS)[0], "a");
     }
-    assert!(state.tasks.contains_key("manual") && !state.tasks.contains_key(&first));
+    assert!(world.state.tasks.contains_key("manual") && !world.state.tasks.contains_key(&first));
 }
 
 #[test]

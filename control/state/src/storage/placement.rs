@@ -93,8 +93,8 @@ impl<R: Clone + Eq + std::hash::Hash> Table<R> {
 pub(crate) mod columns {
     use unibody_dataplane::columns::Columns;
 
-    use crate::Disk;
     use super::*;
+    use crate::Disk;
 
     pub(crate) fn serialize<S: Serializer>(
         columns: &Columns<Disk>,

@@ -6,12 +6,13 @@ mod schedule;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Target;
-use unibody_client::backups::{STOP_TIMEOUT, UNPRUNED};
+use unibody_client::backups::UNPRUNED;
 use unibody_client::guest_files::FileSource;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
@@ -25,6 +26,9 @@ use super::layout::LayoutArgs;
 use crate::commands::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
 use crate::output::{self, Out};
+
+/// How long a scheduled run may take to end when its node asks for that.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Most lost ranges that are named in the text. The JSON has all.
 const RANGES_SHOWN: usize = 50;
