@@ -108,17 +108,10 @@ impl From<Refused> for Failure {
             | Refused::Node(_)
             | Refused::Vm(_)
             | Refused::Invalid(_) => StatusCode::BAD_REQUEST,
+            // This includes `Absent`, which was released with the status 409.
             _ => StatusCode::CONFLICT,
         };
-        // Users, tokens, receivers and standbys that do not exist were released with the status 409.
-        let is_absent = matches!(&refused, Refused::Conflict(why) if why.starts_with("there is no "));
-        Failure(
-            status,
-            Problem {
-                error: refused.to_string(),
-                code: is_absent.then_some(ErrorCode::NotFound),
-            },
-        )
+        Failure(status, Problem::refused(&refused))
     }
 }
 

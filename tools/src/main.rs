@@ -182,7 +182,7 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|error| {
         if json {
             let (code, error) = (ErrorCode::of_process(&error), format!("{error:#}"));
-            output::tell(serde_json::json!(Problem { error, code }));
+            output::tell(serde_json::json!(Problem::new(error, code)));
         }
         eprintln!("unibody: {error:#}");
         ExitCode::from(2)

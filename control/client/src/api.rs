@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use crate::layout::NewLayout;
 use crate::moves::MoveStatus;
-pub use crate::problem::{ErrorCode, Problem};
+pub use crate::problem::{Cause, ErrorCode, Problem};
 use crate::status::{DiskStatus, VolumeStatus};
 
 /// The status of the cluster.

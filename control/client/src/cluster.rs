@@ -127,7 +127,11 @@ impl Client {
                 _ => code.because(error.to_string()),
             })?;
         if !is_success {
-            bail!(serde_json::from_str::<Problem>(&body).unwrap_or_else(|_| body.into()));
+            bail!(
+                serde_json::from_str::<Problem>(&body)
+                    .unwrap_or_else(|_| body.into())
+                    .received()
+            );
         }
         crate::problem::HAS_CHANGED.fetch_or(is_change, std::sync::atomic::Ordering::Relaxed);
         let text = if body.is_empty() { "null" } else { &body };

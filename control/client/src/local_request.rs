@@ -170,5 +170,5 @@ pub enum Fault {
     PowerLoss,
 }
 
-/// The answer to a [`LocalRequest`]: a value, or a message that says what is wrong and what to do.
-pub type LocalAnswer = Result<serde_json::Value, String>;
+/// The answer to a [`LocalRequest`]: a value, or a problem that says what is wrong and what to do.
+pub type LocalAnswer = Result<serde_json::Value, crate::api::Problem>;

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
+use unibody_state::Refused;
 
 /// Whether a node has accepted a change from this process.
 pub(crate) static HAS_CHANGED: AtomicBool = AtomicBool::new(false);
@@ -46,9 +48,44 @@ impl ErrorCode {
 
     /// A problem with this code.
     pub fn because(self, why: impl Into<String>) -> Problem {
+        Problem::new(why.into(), Some(self))
+    }
+}
+
+/// The errors on which nodes and jobs act. Unlike [`ErrorCode`], these are not part of the public API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// The node does not serve a volume right now. The request may succeed in a moment.
+    NotServed,
+    /// The control state has as many items of a kind as it can have.
+    AtLimit,
+    /// The node's version does not know the request.
+    UnknownRequest,
+}
+
+/// Nodes up to version 0.4.0 send no cause, and the control socket has no key for one. Their answers have these fixed phrases.
+const RELEASED_PHRASES: [(&str, Cause); 4] = [
+    (" is not served on this node", Cause::NotServed),
+    (
+        "a volume is being attached or detached: try again",
+        Cause::NotServed,
+    ),
+    ("snapshots of a volume", Cause::AtLimit),
+    ("unknown variant", Cause::UnknownRequest),
+];
+
+impl Cause {
+    /// The cause in the answer that has led to an error.
+    pub fn of(error: &anyhow::Error) -> Option<Self> {
+        error.downcast_ref::<Problem>()?.cause
+    }
+
+    /// A problem with this cause.
+    pub fn because(self, why: impl Into<String>) -> Problem {
         Problem {
-            error: why.into(),
-            code: Some(self),
+            cause: Some(self),
+            ..Problem::from(why)
         }
     }
 }
@@ -64,14 +101,47 @@ pub struct Problem {
     #[serde(default, deserialize_with = "known", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub code: Option<ErrorCode>,
+    /// See [`Cause`].
+    #[serde(default, deserialize_with = "known", skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Option<String>)]
+    pub cause: Option<Cause>,
 }
 
-/// Reads the code of a later version as none.
-fn known<'de, D: Deserializer<'de>>(input: D) -> Result<Option<ErrorCode>, D::Error> {
+/// Reads the code or cause of a later version as none.
+fn known<'de, D: Deserializer<'de>, T: DeserializeOwned>(input: D) -> Result<Option<T>, D::Error> {
     Ok(serde_json::from_value(Deserialize::deserialize(input)?).ok())
 }
 
 impl Problem {
+    /// A problem without a cause.
+    pub fn new(error: String, code: Option<ErrorCode>) -> Self {
+        Problem {
+            error,
+            code,
+            cause: None,
+        }
+    }
+
+    /// The problem for a refusal by the control state.
+    pub fn refused(refused: &Refused) -> Self {
+        match refused {
+            Refused::Absent(_) => ErrorCode::NotFound.because(refused.to_string()),
+            Refused::TooMany { .. } => Cause::AtLimit.because(refused.to_string()),
+            _ => refused.to_string().into(),
+        }
+    }
+
+    /// Completes an answer whose sender may have been unable to send a cause.
+    pub fn received(self) -> Self {
+        let released = || {
+            RELEASED_PHRASES
+                .into_iter()
+                .find(|(phrase, _)| self.error.contains(phrase))
+        };
+        let cause = self.cause.or_else(|| Some(released()?.1));
+        Problem { cause, ..self }
+    }
+
     /// Another message with the same code.
     pub fn reworded(&self, error: String) -> Self {
         Problem { error, ..*self }
@@ -80,10 +150,7 @@ impl Problem {
 
 impl<T: Into<String>> From<T> for Problem {
     fn from(why: T) -> Self {
-        Problem {
-            error: why.into(),
-            code: None,
-        }
+        Problem::new(why.into(), None)
     }
 }
 
@@ -105,6 +172,53 @@ mod tests {
             let error = anyhow::Error::new(from_value::<Problem>(written).unwrap()).context("outer");
             assert_eq!(ErrorCode::of(&error), Some(code));
         }
+    }
+
+    #[test]
+    fn a_cause_does_not_depend_on_the_message_but_released_messages_give_one() {
+        let cause = |written| from_value::<Problem>(written).unwrap().received().cause;
+        for (expected, name, released) in [
+            (
+                Cause::NotServed,
+                "not-served",
+                "volume v is not served on this node",
+            ),
+            (
+                Cause::NotServed,
+                "not-served",
+                "a volume is being attached or detached: try again",
+            ),
+            (
+                Cause::AtLimit,
+                "at-limit",
+                "there can be no more than 64 snapshots of a volume, counting those of backups",
+            ),
+            (
+                Cause::UnknownRequest,
+                "unknown-request",
+                "unknown variant `programs`",
+            ),
+        ] {
+            let written = json!({ "error": "new words", "cause": name });
+            assert_eq!(
+                json!(expected.because("why").reworded("new words".into())),
+                written
+            );
+            assert_eq!(
+                [written, json!({ "error": released })].map(cause),
+                [Some(expected); 2]
+            );
+        }
+        assert_eq!(cause(json!({ "error": "why", "cause": "new" })), None);
+    }
+
+    #[test]
+    fn what_is_absent_is_stored_as_released_and_has_its_code() {
+        let refused = unibody_state::State::default().standby("a").unwrap_err();
+        let stored = json!({ "conflict": "there is no standby a: see `unibody standby list`" });
+        assert_eq!(json!(refused), stored);
+        assert_eq!(from_value::<Refused>(stored).unwrap(), refused);
+        assert_eq!(Problem::refused(&refused).code, Some(ErrorCode::NotFound));
     }
 
     #[test]

@@ -70,7 +70,10 @@ impl Serving {
 }
 
 fn call<T: DeserializeOwned>(control: &Path, request: &Request) -> Result<T> {
-    Ok(serde_json::from_value(socket::call(control, request)?)?)
+    match socket::call(control, request) {
+        Err(socket::CallError::Refused(why)) => bail!(crate::api::Problem::from(why).received()),
+        answer => Ok(serde_json::from_value(answer?)?),
+    }
 }
 
 /// Sends a request, and returns the warning in its answer.

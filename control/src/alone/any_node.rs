@@ -39,7 +39,7 @@ impl AnyNode for Handle {
             self.call(move |node| node.commit(&command))
                 .map_err(|error| chain(&error))
         };
-        cutting.run(commit).map_err(|why| Failed::Other(why.into()))
+        cutting.run(commit).map_err(Failed::Other)
     }
 
     fn delete_volume(&self, volume: &Named) -> Result<(), Failed> {

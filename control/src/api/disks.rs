@@ -162,7 +162,7 @@ fn lacks_copies(state: &Control, reported: &Reported, error: String) -> Failure 
         .disks
         .keys()
         .find_map(|&disk| why_uncertain(state, reported, disk)?.code);
-    conflict(unibody_client::api::Problem { error, code })
+    conflict(unibody_client::api::Problem::new(error, code))
 }
 
 /// Finds a disk of this node by its name, if it is in service and is being emptied because it was removed or slow.

@@ -56,10 +56,10 @@ async fn target(api: &Api, state: &Control, name: &str, wanted: Option<NodeId>) 
             let is_late = state.servers().any(|(node, _)| {
                 vm.node != Some(*node) && survey.answers.get(node).is_some_and(|answer| answer.is_empty())
             });
-            conflict(Problem {
-                error: format!("VM {name} fits on no other node{reasons}"),
-                code: is_late.then_some(ErrorCode::NodeLate),
-            })
+            conflict(Problem::new(
+                format!("VM {name} fits on no other node{reasons}"),
+                is_late.then_some(ErrorCode::NodeLate),
+            ))
         })
 }
 

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde_json::Value;
-use unibody_client::api::{Swap, VmDetail, VmStop, VolumeOff};
+use unibody_client::api::{Cause, Swap, VmDetail, VmStop, VolumeOff};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
@@ -23,7 +23,6 @@ use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::status;
 use crate::cluster::handle::volumes::attach;
 use crate::failure::{Failure, bad_request, conflict, name_of, unavailable};
-use crate::vm_host::not_served;
 use crate::volumes::snapshots::perform;
 
 /// Most attempts to change a definition. An attempt fails if another request changes the definition at the same time.
@@ -86,7 +85,7 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
         // To serve a volume read-only, the node attaches it again.
         for _ in 0..SERVED_ATTEMPTS {
             match (what.new_volume(), &applied) {
-                (Some(volume), Err(why)) if why.error.contains(&not_served(volume)) => {
+                (Some(_), Err(why)) if why.cause == Some(Cause::NotServed) => {
                     tokio::time::sleep(SERVED_PAUSE).await;
                     applied = ask().await;
                 }

@@ -17,18 +17,12 @@ use std::time::Duration;
 
 pub use guest::{NodeVolumes, Quiesced};
 pub use mover::{Progress, VmMover};
+use unibody_client::api::{Cause, Problem};
 use unibody_client::vm_control::{GuestReport, VmAct, VmChange, VmNeeds};
 
-/// Part of every error with which a machine refuses a guest for want of real memory. The leader looks for it in the reason of
-/// a failed move, which may come from another version.
-pub const LACKS_MEMORY: &str = "of memory, more than the machine can spare";
-/// Why a guest whose queues older releases refuse is not migrated.
-pub const NEEDS_UPGRADE: &str =
-    "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first";
-
-/// The error of [`VmAct::AddVolume`] while the node does not serve the volume in the way that the VM needs.
-pub fn not_served(volume: &str) -> String {
-    format!("volume {volume} is not served on this node")
+/// The error while the node does not serve a volume in the way that its VM needs.
+pub(crate) fn not_served(volume: &str) -> Problem {
+    Cause::NotServed.because(format!("volume {volume} is not served on this node"))
 }
 
 /// A network interface that a node has prepared for the start of a VM.
@@ -168,7 +162,7 @@ pub trait VmHost: Send + Sync {
         act: &VmAct,
         socket: Option<&Path>,
         cancelled: &AtomicBool,
-    ) -> Result<serde_json::Value, String>;
+    ) -> Result<serde_json::Value, Problem>;
 
     /// Lets each VM that starts from now on have a user of its own. Such a VM depends on [`VmHost::renew_sockets`].
     fn give_users(&self) {}

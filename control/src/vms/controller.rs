@@ -516,7 +516,7 @@ impl VmController {
         let vm = self.vms.entry(name.to_owned()).or_default();
         if vm.requests.len() >= REQUESTS_MAX {
             let why = format!("too many requests to VM {name} are waiting: try again later");
-            return request.answer(Err(why));
+            return request.answer(Err(why.into()));
         }
         vm.requests.push_back(request);
         match &vm.work {
@@ -543,7 +543,8 @@ impl VmController {
         if view.state.vms.get(name).is_some_and(has_left) {
             return request.answer(Err(format!(
                 "VM {name} has just moved to another node: try again"
-            )));
+            )
+            .into()));
         }
         let socket = request.act.new_volume().and_then(|volume| volumes.socket(volume));
         let cancelled = Arc::new(AtomicBool::new(false));

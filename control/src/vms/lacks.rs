@@ -57,7 +57,12 @@ impl Checker {
                     Check::Vms(vms, reply) => drop(reply.send(of_vms(&*host, &networks, &state, vms))),
                     Check::Interface(name, vlan, reply) => {
                         reply
-                            .send(networks.check_interface(&name, vlan).map(Into::into))
+                            .send(
+                                networks
+                                    .check_interface(&name, vlan)
+                                    .map(Into::into)
+                                    .map_err(Into::into),
+                            )
                             .ok();
                     }
                     Check::Networks
@@ -117,5 +122,5 @@ fn of_vms(
         }
         all.insert(name, Lacks { missing, failed });
     }
-    serde_json::to_value(all).map_err(|error| error.to_string())
+    serde_json::to_value(all).map_err(|error| error.to_string().into())
 }

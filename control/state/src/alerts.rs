@@ -238,8 +238,7 @@ impl Channel {
 impl State {
     pub(super) fn apply_alerts(&mut self, command: &AlertCommand) -> Result<Applied, Refused> {
         let alerts = Arc::make_mut(&mut self.alerts);
-        let missing =
-            |name| Refused::Conflict(format!("there is no receiver {name}: see `unibody alert list`"));
+        let missing = |name| Refused::Absent(format!("receiver {name}: see `unibody alert list`"));
         match command {
             AlertCommand::Set(name, _) if !is_name(name) => return Err(Refused::Name(name.clone())),
             AlertCommand::Set(name, channel) => {

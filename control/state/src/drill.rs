@@ -115,7 +115,7 @@ impl State {
 
     fn drill_mut(&mut self, name: &str) -> Result<&mut Drill, Refused> {
         let drill = self.drill.as_mut().filter(|drill| drill.name == name);
-        drill.ok_or_else(|| Refused::Conflict(format!("there is no drill {name}")))
+        drill.ok_or_else(|| Refused::Absent(format!("drill {name}")))
     }
 
     pub(super) fn apply_drill(&mut self, command: &DrillCommand) -> Result<Applied, Refused> {
@@ -159,6 +159,9 @@ impl State {
                 if let Some(step) = step {
                     let cuts_anew = step.cut != Cut::None && drill.step.cut == Cut::None;
                     if cuts_anew || !step.disks.is_subset(&drill.step.disks) {
+                        if let Some(disk) = step.disks.iter().find(|disk| !self.disks.contains_key(disk)) {
+                            return Err(Refused::Absent(format!("disk {disk}")));
+                        }
                         let reasons = self.drill_refusals(&step.disks, |volume| drill.least_copies(volume));
                         if !reasons.is_empty() {
                             return Err(Refused::Conflict(reasons.join("; ")));

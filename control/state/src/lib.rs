@@ -102,8 +102,8 @@ pub use vms::ha::{Fence, HA_NODES_MIN, VM_TIMEOUT, VM_TIMEOUTS};
 pub use vms::identity::{VmCommand, VmLabels};
 pub use vms::limit::VmLimit;
 pub use vms::migration::{
-    BANDWIDTHS, Balancing, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NO_RETURN_S, PAUSE_LIMITS_MS,
-    PAUSE_MAX_MS, Verdict, VmMove,
+    BANDWIDTHS, Balancing, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NO_RETURN_S, Obstacle,
+    PAUSE_LIMITS_MS, PAUSE_MAX_MS, Verdict, VmMove,
 };
 pub use vms::networks::{
     DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS,

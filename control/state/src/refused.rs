@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use unibody_dataplane::config::{Outcome, VolumeConfig};
 
 use super::{Disk, NodeId};
@@ -23,7 +23,7 @@ pub enum Applied {
 
 /// Why a command was refused. A refused command has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", remote = "Self")]
 pub enum Refused {
     /// The volume does not exist.
     #[error("there is no volume {0}")]
@@ -177,6 +177,10 @@ pub enum Refused {
     /// Something else in the state is in the way. Since format 9.
     #[error("{0}")]
     Conflict(String),
+    /// A user, token, receiver, standby or drill does not exist.
+    #[error("there is no {0}")]
+    #[serde(skip)]
+    Absent(String),
     /// The state cannot have more items of this kind.
     #[error("there can be no more than {max} {what}")]
     TooMany {
@@ -185,6 +189,31 @@ pub enum Refused {
         /// The limit.
         max: u64,
     },
+}
+
+/// The released formats store [`Refused::Absent`] as a conflict with this prefix.
+const STORED_ABSENT: &str = "there is no ";
+
+impl Serialize for Refused {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Refused::Absent(what) => {
+                Refused::serialize(&Refused::Conflict(format!("{STORED_ABSENT}{what}")), to)
+            }
+            other => Refused::serialize(other, to),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Refused {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(match Refused::deserialize(from)? {
+            Refused::Conflict(why) if why.starts_with(STORED_ABSENT) => {
+                Refused::Absent(why[STORED_ABSENT.len()..].into())
+            }
+            other => other,
+        })
+    }
 }
 
 impl Refused {

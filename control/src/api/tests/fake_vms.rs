@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_client::api::Problem;
 use unibody_client::vm_control::{NicLink, NicNeed, VmAct, VmChange, VmNeeds};
 
 use crate::vm_host::{VmHost, VmNic};
@@ -212,7 +213,7 @@ impl VmHost for FakeVms {
         act: &VmAct,
         socket: Option<&Path>,
         cancelled: &AtomicBool,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, Problem> {
         let Some(mut vm) = self.lock().running.get(name).cloned() else {
             return Ok(Value::Null);
         };

@@ -79,7 +79,7 @@ impl ClusterHandle {
         let changes = !request.only_reads();
         let code = ErrorCode::unanswered(changes);
         let answer = match tokio::time::timeout(timeout(&request), self.agent.ask(request)).await {
-            Ok(Some(answer)) => answer.map_err(Problem::from),
+            Ok(Some(answer)) => answer,
             Ok(None) => Err(code.because("the node is shutting down")),
             Err(_) => Err(code.because(busy().error)),
         };

@@ -99,7 +99,9 @@ impl Peer {
                 Ok((status, body)) if status.is_success() => {
                     return serde_json::from_slice(&body).map_err(unreadable);
                 }
-                Ok((_, body)) => return Err(serde_json::from_slice(&body).unwrap_or_else(unreadable)),
+                Ok((_, body)) => {
+                    return Err(serde_json::from_slice(&body).map_or_else(unreadable, Problem::received));
+                }
                 Err(error @ ureq::Error::BodyExceedsLimit(_)) => {
                     return Err(format!("node {name}: {error}").into());
                 }

@@ -53,9 +53,8 @@ impl ClusterHandle {
             let survey = self.survey(state, question.clone()).await;
             let is_silent = survey.answers.get(&node).is_some_and(BTreeMap::is_empty);
             if !is_silent || Instant::now() >= end {
-                return fits_on(state, &survey, name, node).map_err(|reasons| Problem {
-                    error: reasons.join("; "),
-                    code: is_silent.then_some(ErrorCode::NodeLate),
+                return fits_on(state, &survey, name, node).map_err(|reasons| {
+                    Problem::new(reasons.join("; "), is_silent.then_some(ErrorCode::NodeLate))
                 });
             }
             tokio::time::sleep(SURVEY_INTERVAL).await;

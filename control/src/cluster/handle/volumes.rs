@@ -111,7 +111,7 @@ pub(crate) async fn attach(
                 "volume {name} is not served on node {} yet: see `unibody status`",
                 name_of(state, target)
             );
-            return Err(unavailable(Problem { error, code }));
+            return Err(unavailable(Problem::new(error, code)));
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -3,12 +3,11 @@
 
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
-    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, MoveOutcome, NodeId,
-    PAUSE_MAX_MS, State, Vm, VmMove,
+    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS, State, Vm,
+    VmMove,
 };
 
 use super::fit::VmPlacer;
-use crate::vm_host::{LACKS_MEMORY, NEEDS_UPGRADE};
 
 /// Moves that are tried before a VM is shut down. Each may pause the guest twice as long as the one before.
 const ATTEMPTS: u32 = 3;
@@ -43,7 +42,7 @@ pub(super) fn next(
 
 /// Whether the reason for which a move was refused may also keep the VM from starting on another node.
 fn might_not_start(failed: &VmMove) -> bool {
-    matches!(&failed.outcome, MoveOutcome::Kept(why) if why.contains(LACKS_MEMORY) || why.contains(NEEDS_UPGRADE))
+    failed.outcome.obstacle().is_some()
 }
 
 /// The attempts that a VM has used up with this failed move. Its limit on the pause tells those before it.

@@ -67,5 +67,5 @@ impl MemberHandle {
 }
 
 fn shutting_down(_: oneshot::error::RecvError) -> LocalAnswer {
-    Err("the node is shutting down".to_owned())
+    Err("the node is shutting down".into())
 }

@@ -47,7 +47,7 @@ impl Member {
             LocalRequest::DiskFault { disk, fault } => disks.fault(&disk, &fault).map(null),
             LocalRequest::Detach { volume, to } => volumes.detach(context, &volume, to).map(Value::from),
             LocalRequest::DiskFail { disk, .. } => {
-                let leaving = disks.fail(context, &disk).map_err(|error| chain(&error));
+                let leaving = disks.fail(context, &disk).map_err(|error| chain(&error).into());
                 return spawn_or_abort("leaving", move || {
                     drop(reply.send(leaving.map(wait_until_released)))
                 });
@@ -82,9 +82,13 @@ impl Member {
             LocalRequest::Programs => {
                 let (program, format) = (self.restart.program.clone(), view.state.format);
                 return spawn_or_abort("programs", move || {
-                    drop(reply.send(
-                        restart::programs(&program, format).map(|programs| serde_json::json!(programs)),
-                    ))
+                    drop(
+                        reply.send(
+                            restart::programs(&program, format)
+                                .map(|programs| serde_json::json!(programs))
+                                .map_err(Into::into),
+                        ),
+                    )
                 });
             }
             LocalRequest::Vmms => return self.vms.vmms(&self.context, reply),
@@ -99,7 +103,7 @@ impl Member {
             }
         };
         // The user may have disconnected.
-        reply.send(answer.map_err(|error| chain(&error))).ok();
+        reply.send(answer.map_err(|error| chain(&error).into())).ok();
     }
 
     /// Adds a disk and begins to open it.

@@ -10,7 +10,7 @@ use unibody_state::{Named, Purpose};
 
 use super::Member;
 use crate::spawn::spawn;
-use crate::volumes::snapshots::{Cutting, NOT_SERVED, Surveyed};
+use crate::volumes::snapshots::{Cutting, Surveyed, changing_owner};
 
 /// Runs `work` on a new thread, and sends its answer. Without a thread the asking node sees a node that is shutting down.
 fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer + Send + 'static) {
@@ -33,12 +33,13 @@ impl Member {
             .map(|(name, vm)| (name.clone(), Arc::clone(vm)));
         let (host, context) = (Arc::clone(&self.vms.host), self.context.clone());
         let owned = |named: Named| {
-            let (index, generation) = self.agent.volumes.owned(&named).ok_or(NOT_SERVED)?;
+            let (index, generation) = self.agent.volumes.owned(&named).ok_or_else(changing_owner)?;
             match is_restore && self.agent.volumes.is_connected(&named.name) {
                 true => Err(format!(
                     "volume {} is in use: stop the VM or program that uses it first",
                     named.name
-                )),
+                )
+                .into()),
                 false => Ok((named, index, generation)),
             }
         };

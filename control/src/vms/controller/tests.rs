@@ -1,5 +1,6 @@
 //! Tests of the decisions of the VM controller.
 
+use unibody_client::api::Problem;
 use unibody_client::vm_control::{VmChange, VmNeeds};
 use unibody_state::VmSpec;
 use unibody_state::fixtures::{numbered_node, run_vm};
@@ -163,7 +164,7 @@ impl VmHost for Nothing {
         _: &VmAct,
         _: Option<&std::path::Path>,
         _: &AtomicBool,
-    ) -> Result<serde_json::Value, String> {
+    ) -> Result<serde_json::Value, Problem> {
         Err("there is none".into())
     }
 

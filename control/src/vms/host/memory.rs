@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use unibody_client::text::size;
 use unibody_client::usage::{MachineUsage, guest_memory};
+use unibody_state::Obstacle;
 use unibody_vmm_adapter::VmSpec;
 
 use super::{Host, lock};
-use crate::vm_host::{LACKS_MEMORY, VmHost};
+use crate::vm_host::VmHost;
 
 /// What must stay available for the node and the system, bytes.
 const RESERVE: u64 = 256 << 20;
@@ -61,7 +62,7 @@ impl Reservations {
         // The text has no figure that changes all the time, since it is reported again whenever it changes.
         (bytes <= spare)
             .then_some(())
-            .ok_or_else(|| format!("the guest would take {} {LACKS_MEMORY}", size(bytes)))
+            .ok_or_else(|| format!("the guest would take {} {}", size(bytes), Obstacle::LacksMemory))
     }
 
     fn will_restart(&mut self, name: &str, before: Before, timeout: Duration, now: Instant) {
@@ -218,5 +219,16 @@ mod tests {
             .map(|(memory, at)| reservations.need("a", memory, at));
         assert_eq!(needs, [(0, 2), (4, 6), (0, 1), (16, 16)]);
         assert_eq!(reservations.check("a", 0, 0, |_| 0, now), Ok(()));
+    }
+
+    #[test]
+    fn the_leader_recognises_a_refusal_in_a_failed_move() {
+        let why = Reservations::default()
+            .check("a", GIB, 0, |_| 0, Instant::now())
+            .unwrap_err();
+        assert_eq!(
+            unibody_state::MoveOutcome::Kept(why).obstacle(),
+            Some(Obstacle::LacksMemory)
+        );
     }
 }

@@ -27,6 +27,7 @@ use listing::{Listed, Quiet};
 pub use memory::small_pages;
 use node::{Node, lock};
 use services::Services;
+use unibody_client::api::Problem;
 use unibody_client::definition::{Definition, check, queues, spec_of};
 use unibody_client::text::chain;
 use unibody_client::vm_control::{GuestReport, VmAct, VmChange, VmNeeds};
@@ -398,7 +399,7 @@ impl VmHost for Host {
         act: &VmAct,
         socket: Option<&Path>,
         off: &AtomicBool,
-    ) -> Result<serde_json::Value, String> {
+    ) -> Result<serde_json::Value, Problem> {
         let Some(vmm) = self.find(name)? else {
             return match act {
                 VmAct::LastKilled => Ok(self.root.last_killed(name).into()),
@@ -410,7 +411,7 @@ impl VmHost for Host {
                 | VmAct::Insert { .. }
                 | VmAct::RemoveVolume { .. } => Ok(serde_json::Value::Null),
                 VmAct::Pause | VmAct::Resume => {
-                    Err(format!("VM {name} does not run: see `unibody vm status {name}`"))
+                    Err(format!("VM {name} does not run: see `unibody vm status {name}`").into())
                 }
             };
         };
@@ -493,7 +494,7 @@ impl VmHost for Host {
         };
         self.disturb(name);
         done.map(|()| serde_json::Value::Null)
-            .map_err(|error| chain(&error))
+            .map_err(|error| chain(&error).into())
     }
 
     fn console(&self, name: &str) -> Option<VmConsole> {

@@ -11,12 +11,12 @@ use unibody_client::text::size;
 use unibody_client::vm_control::NicLink;
 use unibody_dataplane::frontend::Handle;
 use unibody_state::{
-    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, MigrationCommand, MoveCause, Verdict, VmMove,
+    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, MigrationCommand, MoveCause, Obstacle, Verdict, VmMove,
 };
 
 use super::link::{FRAME_MAX, Link, Word, within};
 use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
-use crate::vm_host::{NEEDS_UPGRADE, Progress, not_served};
+use crate::vm_host::{Progress, not_served};
 use crate::vms::placed::placement;
 
 /// A copy is given up when it has sent so many times the guest's memory, and has lasted so long.
@@ -91,7 +91,7 @@ fn available(context: &Context, names: Vec<String>) -> Result<Vec<(Handle, u32)>
         )),
         None => names
             .iter()
-            .map(|name| volumes.handle(name).ok_or_else(|| not_served(name)))
+            .map(|name| volumes.handle(name).ok_or_else(|| not_served(name).error))
             .collect(),
     })
 }
@@ -142,7 +142,7 @@ impl<'a> Source<'a> {
         })?;
         // The target would refuse the queues only after the switch.
         if view.state.format < FORMAT_WITH_FILTERS && handles.iter().any(|(handle, _)| handle.needs_annex()) {
-            return Err(NEEDS_UPGRADE.into());
+            return Err(Obstacle::NeedsUpgrade.to_string());
         }
         let link = |link| match link {
             NicLink::Network(name) => unibody_state::Link::Network(name),

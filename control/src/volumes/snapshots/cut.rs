@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use unibody_client::api::{Cause, Problem};
 use unibody_dataplane::ids::{Generation, Version, VolumeId, VolumeIndex};
 use unibody_dataplane::plane::{CutError, Cutter, Plane};
 use unibody_state::{Command, Named, Part, Point, Purpose, Refused, SnapshotCommand};
@@ -16,8 +17,11 @@ const STABLE_TIMEOUT: Duration = Duration::from_secs(20);
 const ATTEMPTS: u32 = 5;
 /// No cut is repeated after this time. Each attempt freezes the guest again, and all must end within the timeout of the request.
 const PATIENCE: Duration = Duration::from_secs(10);
+
 /// The answer if another attempt may succeed in a moment.
-pub(crate) const NOT_SERVED: &str = "a volume is being attached or detached: try again";
+pub(crate) fn changing_owner() -> Problem {
+    Cause::NotServed.because("a volume is being attached or detached: try again")
+}
 
 /// A snapshot or restore that the owner's node has accepted.
 pub(crate) struct Cutting {
@@ -44,7 +48,7 @@ impl Cutting {
     pub(crate) fn run(
         self,
         commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         self.run_with(|| None, commit)
     }
 
@@ -52,7 +56,7 @@ impl Cutting {
         &self,
         quiesce: impl Fn() -> Option<Box<dyn Quiesced>>,
         patience: Duration,
-    ) -> Result<Vec<Version>, String> {
+    ) -> Result<Vec<Version>, Problem> {
         let (mut attempts, start) = (0, Instant::now());
         loop {
             attempts += 1;
@@ -62,8 +66,8 @@ impl Cutting {
                 has_changed = guest.is_some_and(|guest| guest.has_changed(is_last))
             });
             let (versions, pause) = cut.map_err(|error| match error {
-                CutError::NotServed => NOT_SERVED.to_owned(),
-                CutError::NotStable => format!("the current state cannot be kept, because {error}"),
+                CutError::NotServed => changing_owner(),
+                CutError::NotStable => format!("the current state cannot be kept, because {error}").into(),
             })?;
             tracing::debug!("a snapshot has held requests back for {} µs", pause.as_micros());
             if !has_changed || is_last {
@@ -78,7 +82,7 @@ impl Cutting {
         self,
         quiesce: impl Fn() -> Option<Box<dyn Quiesced>>,
         commit: impl FnOnce(Command) -> Result<Result<(), Refused>, String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let versions = match self.purpose.needs_cut() {
             true => self.cut(quiesce, PATIENCE)?,
             false => self
@@ -100,8 +104,8 @@ impl Cutting {
         commit(Command::Snapshots(command))?.map_err(|refused| {
             self.cutter.withdraw(&versions);
             match refused {
-                Refused::Overtaken { .. } => NOT_SERVED.to_owned(),
-                refused => refused.to_string(),
+                Refused::Overtaken { .. } => changing_owner(),
+                refused => Problem::refused(&refused),
             }
         })
     }

@@ -13,7 +13,7 @@ mod space;
 mod survey;
 
 pub(crate) use chores::{CHORES_INTERVAL, Chores};
-pub(crate) use cut::{Cutting, NOT_SERVED};
+pub(crate) use cut::{Cutting, changing_owner};
 pub(crate) use requests::perform;
 pub(crate) use space::{check_fill, fills};
 pub(crate) use survey::Surveyed;

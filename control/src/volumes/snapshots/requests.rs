@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_client::api::Cause;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
@@ -13,7 +14,6 @@ use unibody_state::{
     require_format,
 };
 
-use super::NOT_SERVED;
 use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
 use crate::clock::now;
@@ -255,7 +255,7 @@ fn cut(any_node: &dyn AnyNode, volumes: &[Named], purpose: &Purpose) -> Result<(
     let end = Instant::now() + ATTACH_TIMEOUT;
     loop {
         match any_node.cut(volumes, purpose) {
-            Err(Failed::Other(why)) if why.error == NOT_SERVED && Instant::now() < end => {
+            Err(Failed::Other(why)) if why.cause == Some(Cause::NotServed) && Instant::now() < end => {
                 std::thread::sleep(PAUSE)
             }
             outcome => return outcome,

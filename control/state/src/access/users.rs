@@ -208,7 +208,7 @@ fn check_new<T>(all: &BTreeMap<String, T>, name: &str, what: &str) -> Result<(),
 }
 
 fn missing(what: &str, name: &str) -> Refused {
-    Refused::Conflict(format!("there is no {what} {name}: see `unibody {what} list`"))
+    Refused::Absent(format!("{what} {name}: see `unibody {what} list`"))
 }
 
 impl Access {

@@ -88,9 +88,7 @@ impl State {
     /// The standby with this name.
     pub fn standby(&self, name: &str) -> Result<&Standby, Refused> {
         let found = self.standbys.get(name).map(Arc::as_ref);
-        found.ok_or_else(|| {
-            Refused::Conflict(format!("there is no standby {name}: see `unibody standby list`"))
-        })
+        found.ok_or_else(|| Refused::Absent(format!("standby {name}: see `unibody standby list`")))
     }
 
     /// Whether a failover could restore all snapshots of a point. A rescue or a salvage can make them doubtful.

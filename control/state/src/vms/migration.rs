@@ -78,6 +78,44 @@ pub enum MoveOutcome {
     Kept(String),
 }
 
+/// A reason for a failed move that may also keep the VM from starting on another node. Maintenance does not shut such a VM down.
+///
+/// The released formats have no key for it. It is stored as a fixed phrase in [`MoveOutcome::Kept`], which `Display` writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// A machine lacks real memory for the guest.
+    LacksMemory,
+    /// Older releases refuse the guest's queues.
+    NeedsUpgrade,
+}
+
+impl Obstacle {
+    fn stored(self) -> &'static str {
+        match self {
+            Obstacle::LacksMemory => "of memory, more than the machine can spare",
+            Obstacle::NeedsUpgrade => {
+                "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first"
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.stored())
+    }
+}
+
+impl MoveOutcome {
+    /// The obstacle at which the move has failed, if any.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        let MoveOutcome::Kept(why) = self else { return None };
+        [Obstacle::LacksMemory, Obstacle::NeedsUpgrade]
+            .into_iter()
+            .find(|one| why.contains(one.stored()))
+    }
+}
+
 /// The present or last move of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::Target;
+use unibody_client::api::Cause;
 use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
 use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
@@ -59,7 +60,7 @@ impl Snapshots<'_> {
         let list = self.target.snapshots(kind, of)?;
         // Before control format 13, the limit has no room for backups. Deleted snapshots with clones count too, and are not
         // listed. So only the refusal tells.
-        let is_at_limit = |error: &anyhow::Error| format!("{error:#}").contains("snapshots of a volume");
+        let is_at_limit = |error: &anyhow::Error| Cause::of(error) == Some(Cause::AtLimit);
         let earlier = list.snapshots.iter();
         let earlier = earlier.filter(|old| old.name.starts_with(&self.prefix) && old.keep != Keep::Forever);
         self.earlier

@@ -152,7 +152,7 @@ pub(super) fn plan(args: &Drill, is_demo: bool, status: &ClusterStatus) -> Resul
         ));
     }
     let error = format!("the drill was not begun: {}", reasons.join("; "));
-    ensure!(reasons.is_empty(), Problem { error, code });
+    ensure!(reasons.is_empty(), Problem::new(error, code));
     Ok(Plan {
         kind: args.kind,
         is_demo,

@@ -215,10 +215,10 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         match store() {
             Ok(changed) => break changed,
             Err(error) if crate::output::confirm(&format!("{error:#}\nEdit it again?"))? => {}
-            Err(error) => bail!(Problem {
-                error: format!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
-                code: ErrorCode::of(&error),
-            }),
+            Err(error) => bail!(Problem::new(
+                format!("{error:#}\nYour text is kept in {}", file.keep()?.display()),
+                ErrorCode::of(&error)
+            )),
         }
     };
     let text = match changed {

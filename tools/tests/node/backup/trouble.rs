@@ -428,6 +428,21 @@ fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
     scene.back_up();
     scene.write(0, 4);
     scene.back_up();
+    // Other repositories take the places that are kept for backups. The run then gives up its own earlier snapshot.
+    for number in 1..8 {
+        scene.node.run(&[
+            "snapshot",
+            "take",
+            "v",
+            &format!("backup-other{number}"),
+            "--for=1d",
+        ]);
+    }
+    scene
+        .node
+        .fails(&["snapshot", "take", "v", "backup-more", "--for=1d"]);
+    scene.write(0, 5);
+    scene.back_up();
     scene.restore(&scene.node, "v", "new", "model");
 }
 

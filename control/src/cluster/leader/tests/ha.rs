@@ -302,14 +302,17 @@ fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_onl
 
 #[test]
 fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
-    stays_after_refusals(crate::vm_host::LACKS_MEMORY);
+    stays_after_refusals("of memory, more than the machine can spare");
 }
 
 #[test]
 fn a_vm_that_older_nodes_cannot_serve_is_not_shut_down() {
-    stays_after_refusals(crate::vm_host::NEEDS_UPGRADE);
+    stays_after_refusals(
+        "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first",
+    );
 }
 
+/// `reason` is a literal, because released versions store and read it.
 fn stays_after_refusals(reason: &str) {
     let (mut state, node) = (cluster_with_vms(3), FIRST);
     state.apply_all(["isolated", "pinned"].map(|name| run_vm(name, false, None)));
