@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use crate::step::{cargo, cargo_tool, run, source, target};
 
 /// The commits of the releases from which a cluster can be upgraded.
-const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605"];
+const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605", "34ac7578"];
 
 /// The version of the test runner that is installed if the machine has none.
 const NEXTEST: &str = "0.9.132";
@@ -149,8 +149,18 @@ pub(crate) fn npm() -> Result<()> {
     install(&["npm"])
 }
 
+/// Installs the tools that check the page. Returns the `PATH` that they need.
+pub(crate) fn page_tools() -> Result<OsString> {
+    let path = path_with_node()?;
+    run(Command::new("npm")
+        .args("ci --ignore-scripts --no-audit --no-fund --prefer-offline".split(' '))
+        .env("PATH", &path)
+        .current_dir("tools/web"))?;
+    Ok(path)
+}
+
 /// A `PATH` with a Node that is new enough for the page's tools. That of Debian 12 is not, so npm's package `node` is taken then.
-pub(crate) fn path_with_node() -> Result<OsString> {
+fn path_with_node() -> Result<OsString> {
     let (path, dir) = (
         std::env::var_os("PATH").unwrap_or_default(),
         target().join("node"),
@@ -217,28 +227,28 @@ pub(crate) fn nextest(arguments: &str) -> Result<Command> {
     Ok(cargo(&arguments))
 }
 
-/// Builds the images of the Debian tests.
-pub(crate) fn debian_images() -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        bail!(
-            "run this as root: otherwise the tests with Debian or with network namespaces would be skipped"
-        );
-    }
-    let script = source().join("tests/harness/src/guest/debian.sh");
-    ["cloud", "server", "foreign"].into_iter().try_for_each(|kind| {
-        run(Command::new("unshare")
-            .args(["--mount", "sh"])
-            .arg(&script)
-            .arg(target().join("tmp"))
-            .arg(kind))
-    })
+/// Builds an image for the Debian tests, unless it is there.
+pub(crate) fn debian_image(kind: &str) -> Result<()> {
+    run(Command::new("unshare")
+        .args(["--mount", "sh"])
+        .arg(source().join("tests/harness/src/guest/debian.sh"))
+        .arg(target().join("tmp"))
+        .arg(kind))
+}
+
+/// The commits of the releases that are not built yet.
+pub(crate) fn missing_releases() -> impl Iterator<Item = &'static str> {
+    RELEASES
+        .iter()
+        .copied()
+        .filter(|release| !target().join("releases").join(release).exists())
 }
 
 /// Builds each release from git's history, once. Returns their programs, as a list like `PATH`.
 pub(crate) fn releases() -> Result<OsString> {
     let dir = target().join("releases");
     let tree = dir.join("tree");
-    for release in RELEASES.iter().filter(|release| !dir.join(release).exists()) {
+    for release in missing_releases() {
         std::fs::remove_dir_all(&tree).ok();
         run(Command::new("git")
             .args(["clone", "--quiet", "--shared", "--no-checkout", "."])
@@ -250,6 +260,7 @@ pub(crate) fn releases() -> Result<OsString> {
             .envs([
                 ("CARGO_PROFILE_DEV_OPT_LEVEL", "0"),
                 ("CARGO_PROFILE_DEV_DEBUG", "false"),
+                ("CARGO_INCREMENTAL", "0"),
             ])
             .env("CARGO_TARGET_DIR", dir.join("build"))
             .current_dir(&tree))?;

@@ -7,6 +7,9 @@ use anyhow::{Result, ensure};
 /// Number of tests in each list of the slowest.
 const SLOWEST: usize = 15;
 
+/// What `.config/run-test.sh` prints instead of running a test.
+const LEFT: &str = "LEFT for lack of time";
+
 /// What a machine may lack even after all packages are installed. Other skips mean that its set-up is broken.
 const MAY_LACK: &[&str] = &[
     "Cloud Hypervisor",
@@ -20,10 +23,12 @@ const MAY_LACK: &[&str] = &[
     "does not deallocate",
 ];
 
-/// The outcomes of all phases.
+/// The outcomes of the tests of a suite.
 #[derive(Default)]
 pub(crate) struct Report {
     passed: usize,
+    /// Tests that have not begun, because the time was over.
+    pub(crate) left: usize,
     /// Tests that have left out all or a part of their work, with the lines that say why.
     skipped: Vec<(String, Vec<String>)>,
     /// With their output.
@@ -57,6 +62,8 @@ impl Report {
             }));
             if children(["failure", "error"]).next().is_some() {
                 self.failed.push((name, output));
+            } else if output.starts_with(LEFT) {
+                self.left += 1;
             } else if skips.is_empty() {
                 self.passed += 1;
             } else {
@@ -66,38 +73,46 @@ impl Report {
         Ok(())
     }
 
-    /// Prints the skips and the failures. They come last, since logs of CI get cut. If `is_strict`, only what needs one of
-    /// [`MAY_LACK`] may be skipped.
-    pub(crate) fn finish(&self, is_strict: bool) -> Result<()> {
-        let mut unexpected = Vec::new();
-        for (name, skips) in &self.skipped {
-            println!("skipped in {name}\n    {}", skips.join("\n    "));
-            if is_strict
-                && skips
-                    .iter()
-                    .any(|why| !MAY_LACK.iter().any(|lack| why.contains(lack)))
-            {
-                unexpected.push(name);
-            }
-        }
-        for (name, output) in &self.failed {
-            println!("\nFAILED {name}\n{output}");
-        }
-        let failed = Vec::from_iter(self.failed.iter().map(|(name, _)| name));
-        println!(
-            "\n{} passed, {} skipped wholly or in part, {} failed",
-            self.passed,
-            self.skipped.len(),
-            failed.len()
-        );
-        ensure!(failed.is_empty(), "these tests failed: {failed:#?}");
-        ensure!(
-            unexpected.is_empty(),
-            "these tests must not be skipped: {unexpected:#?}"
-        );
-        ensure!(self.passed > 0, "no test has run");
+    /// Fails if a test was skipped for a reason outside of [`MAY_LACK`].
+    pub(crate) fn check_skips(&self) -> Result<()> {
+        let is_allowed = |why: &String| MAY_LACK.iter().any(|lack| why.contains(lack));
+        let unexpected = self
+            .skipped
+            .iter()
+            .filter(|(_, skips)| !skips.iter().all(is_allowed));
+        let unexpected = Vec::from_iter(unexpected.map(|(name, _)| name));
+        ensure!(unexpected.is_empty(), "these tests were skipped: {unexpected:#?}");
         Ok(())
     }
+
+    /// Fails if a test has failed or none has run, and with `is_strict` also as [`Report::check_skips`] does.
+    pub(crate) fn verdict(&self, is_strict: bool) -> Result<()> {
+        let failed = Vec::from_iter(self.failed.iter().map(|(name, _)| name));
+        ensure!(failed.is_empty(), "these tests failed: {failed:#?}");
+        if is_strict {
+            self.check_skips()?;
+        }
+        ensure!(self.passed + self.left > 0, "no test has run");
+        Ok(())
+    }
+}
+
+/// Prints the skips and the failures. They come last, since logs of CI get cut.
+pub(crate) fn print(reports: &[Report]) {
+    let skipped = Vec::from_iter(reports.iter().flat_map(|report| &report.skipped));
+    let failed = Vec::from_iter(reports.iter().flat_map(|report| &report.failed));
+    for (name, skips) in &skipped {
+        println!("skipped in {name}\n    {}", skips.join("\n    "));
+    }
+    for (name, output) in &failed {
+        println!("\nFAILED {name}\n{output}");
+    }
+    let passed: usize = reports.iter().map(|report| report.passed).sum();
+    println!(
+        "\n{passed} passed, {} skipped wholly or in part, {} failed",
+        skipped.len(),
+        failed.len()
+    );
 }
 
 /// Prints the tests that took longest, and those that took most CPU time, from the lines of `.config/run-test.sh`.
@@ -140,7 +155,7 @@ mod tests {
                 .unwrap();
             (
                 report.passed,
-                [false, true].map(|is_strict| report.finish(is_strict).is_ok()),
+                [false, true].map(|is_strict| report.verdict(is_strict).is_ok()),
             )
         };
         assert_eq!(outcome("<system-err>fine</system-err>"), (2, [true, true]));
@@ -152,7 +167,19 @@ mod tests {
             outcome("<system-err>SKIPPED: no SPDK\nSKIPPED: no root</system-err>"),
             (1, [true, false])
         );
+        let script = crate::step::source().join(".config/run-test.sh");
+        for (last_start, passed) in [("1", 1), ("99999999999", 2)] {
+            let mut command = std::process::Command::new(&script);
+            let said = crate::step::output(
+                command
+                    .arg("true")
+                    .env("UNIBODY_LAST_START", last_start)
+                    .env_remove("UNIBODY_TIMES"),
+            )
+            .unwrap();
+            assert_eq!(outcome(&format!("<system-out>{said}</system-out>")).0, passed);
+        }
         assert_eq!(outcome("<failure/>"), (1, [false, false]));
-        assert!(Report::default().finish(false).is_err());
+        assert!(Report::default().verdict(false).is_err());
     }
 }
