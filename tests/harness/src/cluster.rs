@@ -1,12 +1,17 @@
 //! A cluster of real processes: on loopback, or each on its own machine of a [`Net`].
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
+use unibody_client::Client;
 use unibody_vmm_adapter::{RuntimeRoot, find};
 
 use crate::machine::{core_flag, free_address};
@@ -64,6 +69,7 @@ impl Plan {
             plan: self,
             nodes: Vec::new(),
             stopped: None,
+            clients: Mutex::default(),
             environment: Vec::new(),
         };
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
@@ -88,6 +94,8 @@ pub struct Cluster {
     nodes: Vec<Option<Owned>>,
     /// The node that is stopped by SIGSTOP, if there is one.
     stopped: Option<usize>,
+    /// The connections of [`Cluster::poll_status`], by node.
+    clients: Mutex<BTreeMap<usize, Client>>,
     /// Environment variables for nodes that are restarted.
     pub environment: Vec<(&'static str, &'static str)>,
 }
@@ -135,9 +143,13 @@ impl Cluster {
 
     /// Where a node listens.
     pub fn address(&self, node: usize) -> String {
+        self.setting(node, "listen")
+    }
+
+    fn setting(&self, node: usize, key: &str) -> String {
         let config = fs::read(format!("{}/node.json", self.home(node))).unwrap();
         let config: Value = serde_json::from_slice(&config).unwrap();
-        config["listen"].as_str().unwrap().to_owned()
+        config[key].as_str().unwrap().to_owned()
     }
 
     /// The disk with which a node has joined.
@@ -265,7 +277,39 @@ impl Cluster {
         self.nodes[node - 1]
             .as_ref()
             .filter(|_| self.stopped != Some(node))?;
-        serde_json::from_str(&self.try_run(node, &["status", "--json"]).ok()?).ok()
+        self.poll_status(node)
+    }
+
+    /// Gets the status over a connection that is kept. A command for each look would take half a core.
+    fn poll_status(&self, node: usize) -> Option<Value> {
+        let space = self
+            .plan
+            .net
+            .as_ref()
+            .map(|_| format!("/run/netns/{}", self.space(node)));
+        let ask = |client: Client| {
+            let on_machine = || {
+                if let Some(space) = &space {
+                    move_into_link_name_space(
+                        File::open(space).unwrap().as_fd(),
+                        Some(LinkNameSpaceType::Network),
+                    )
+                    .unwrap();
+                }
+                client.status().ok()
+            };
+            let status = std::thread::scope(|scope| scope.spawn(on_machine).join().unwrap())?;
+            self.clients.lock().unwrap().insert(node, client);
+            serde_json::to_value(status).ok()
+        };
+        let kept = self.clients.lock().unwrap().remove(&node);
+        // The node may have restarted, or have another address or token by now.
+        kept.and_then(ask).or_else(|| {
+            let token = self
+                .try_run(node, &["node", "token", "--api", "--dir", &self.home(node)])
+                .ok()?;
+            ask(Client::new(&self.setting(node, "address"), token.trim()))
+        })
     }
 
     /// The number of the leader, from the status of `node`.
@@ -278,9 +322,11 @@ impl Cluster {
         leader["name"].as_str()?.strip_prefix('n')?.parse().ok()
     }
 
-    /// Waits for a status.
+    /// Waits for a status. The node has to answer all the time.
     pub fn wait(&self, node: usize, what: &str, is: impl Fn(&Value) -> bool) -> Value {
-        wait(what, || Some(self.status(node)).filter(&is))
+        wait(what, || {
+            Some(self.poll_status(node).unwrap_or_else(|| self.status(node))).filter(&is)
+        })
     }
 
     /// Waits until all copies are in sync.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_millis(50);
-/// A look at a cluster starts a program and asks every node. At the short pause that would take half a core.
+/// A look at a cluster asks every node, and may start a program. At the short pause that would take half a core.
 const LONG_PAUSE: Duration = Duration::from_millis(250);
 
 /// Repeats `attempt`, with a `pause` in between, until it succeeds.
