@@ -18,7 +18,7 @@ pub fn tool(name: &str, package: &str) -> Result<PathBuf> {
         .map(|dir| dir.join(name))
         .find(|path| path.is_file());
     found.with_context(|| {
-        format!("{name} is missing: install the Debian package {package} (`cargo xtask test --ci` does so)")
+        format!("{name} is missing: install the Debian package {package} (`cargo xtask test --due` does so)")
     })
 }
 

@@ -106,7 +106,7 @@ impl Drop for Owned {
 /// Runs a short command. If it fails, the error has its output.
 pub fn run(command: &mut Command) -> Result<Output> {
     let output = command.output().with_context(|| {
-        format!("{command:?} cannot be started (`cargo xtask test --ci` installs the tools)")
+        format!("{command:?} cannot be started (`cargo xtask test --due` installs the tools)")
     })?;
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();

@@ -383,7 +383,7 @@ fn a_reactor_under_load_makes_only_io_uring_enter_calls() {
             reactor.file_name().to_str().unwrap(),
         ])
         .status()
-        .expect("strace should be installed, which `cargo xtask test --ci` does");
+        .expect("strace should be installed, which `cargo xtask test --due` does");
     assert_ne!(strace.code(), Some(127), "timeout or strace is missing");
     load.join().unwrap();
     let text = std::fs::read_to_string(&trace).unwrap();

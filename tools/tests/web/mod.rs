@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 use unibody_harness::{Owned, Place, each, program, program_path, wait_within};
 
-/// Runs `tools/web/tests`. `cargo xtask test --ci` has installed their tools.
+/// Runs `tools/web/tests`. `cargo xtask test --due` has installed their tools.
 #[test]
 fn the_page_works_in_chromium() {
     let mut npm = Command::new("npm");
@@ -65,7 +65,7 @@ fn the_link_of_the_demo_logs_in_and_shows_the_load() {
     });
 }
 
-/// `cargo xtask test --ci` installs the generator.
+/// `cargo xtask test --due` installs the generator.
 #[test]
 fn a_generated_client_uploads_creates_changes_and_deletes() {
     let Ok(programs) = std::env::var("UNIBODY_PYTHON_TOOLS") else {
