@@ -143,7 +143,7 @@ fn main() -> ExitCode {
     };
     log::start(&command.log());
     if unibody_client::child::is_child() {
-        // It can do its work anyway, and its error output is reserved for its result.
+        // Ignore a failure: the child can do its work anyway, and its stderr is reserved for its result.
         unibody_vmm_adapter::reset_oom_score().ok();
     }
     spdk.install();

@@ -37,7 +37,7 @@ const BINARY: Binary = Binary {
 };
 /// Time for the VMM to answer one request. To boot, it has to map the guest's memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for the question where the console is. The consoles of other VMs wait meanwhile.
+/// Time for the VMM to report the console's path. The consoles of other VMs wait meanwhile.
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time from the start of the VMM until its API answers.
 const START_TIMEOUT: Duration = Duration::from_secs(20);

@@ -14,7 +14,7 @@ use crate::{VmSpec, VolumeSpec};
 
 /// The PCI slot of the random number generator: the last, so that it is in the way of no disk that is added.
 const RNG_ADDRESS: u8 = 31;
-/// That of the balloon, which is also after all that disks and interfaces can have.
+/// The PCI slot of the balloon, which also follows all slots that disks and interfaces can have.
 const BALLOON_ADDRESS: u8 = 30;
 
 pub(crate) fn device_id(volume: &str) -> String {
@@ -78,7 +78,7 @@ fn typed(spec: &VmSpec, firmware: Option<&Path>, dir: &VmDir) -> VmConfig {
         readonly: Some(true),
         // As under QEMU. The default comes from the file's inode.
         serial: Some("cidata".into()),
-        // Cloud Hypervisor has announced that it will not find this out by itself any more.
+        // Cloud Hypervisor has announced that it will stop detecting the image type.
         image_type: Some(ImageType::Raw),
         ..DiskConfig::new()
     });

@@ -71,7 +71,7 @@ impl Launch<'_> {
             .create_state(self.kind, self.accel, jail.confinement.clone())?;
         let process = spawn_detached(&mut command, &log, state, Some(Box::new(entrance)))
             .map_err(VmmError::io("starting the VMM", program))?;
-        // It has the taps open.
+        // `command` holds the tap devices open.
         drop(command);
         match bring_up(&process, &jail) {
             Ok(()) => {
@@ -119,7 +119,7 @@ impl Launch<'_> {
             let template = uefi::find(self.spec.boot.secure)?.variables;
             let copy = || {
                 let new = std::fs::read(template)?;
-                // A firmware of another size does not take those of an earlier one.
+                // A firmware cannot use the UEFI variables of an earlier firmware of another size.
                 let fit = std::fs::metadata(&variables).is_ok_and(|old| old.len() == new.len() as u64);
                 if fit {
                     Ok(())

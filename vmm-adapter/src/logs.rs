@@ -54,7 +54,7 @@ fn rotate(path: &Path) -> io::Result<bool> {
         .open(path)?;
     log.seek(SeekFrom::Start(meta.len().saturating_sub(BYTES_MAX)))?;
     let old = path.with_added_extension("old");
-    // If the file stays, the next line reports that.
+    // If removal fails, `create_new` reports the existing file.
     fs::remove_file(&old).ok();
     let mut old = File::options()
         .write(true)

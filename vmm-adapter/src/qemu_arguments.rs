@@ -22,9 +22,9 @@ const HYPER_V: &str =
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
 pub(crate) const CDROM_WAIT_SECONDS: u32 = 3600;
-/// The same for a SATA disk. As with virtio, its requests wait for as long as the guest does.
+/// Seconds for which a SATA disk waits for its server. As with virtio, requests wait for as long as the guest does.
 const SATA_WAIT_SECONDS: u32 = 365 * 24 * 3600;
-/// What every disk above 8 GB reports. Without it QEMU reads the disk at its start, which the target of a move cannot.
+/// The geometry of every disk above 8 GB. Without it QEMU reads the disk at startup, which the target of a move cannot do.
 const GEOMETRY: &str = "cyls=16383,heads=16,secs=63,bios-chs-trans=lba";
 /// In the id of the drive that a VM without CD-ROMs starts with, this stands for a volume.
 const NO_MEDIUM: &str = "no.medium";
@@ -204,7 +204,7 @@ pub(crate) fn arguments(
         "machine",
         format!("{machine},accel={accel},memory-backend=mem0{smm}"),
     );
-    // A kernel that is given has 0, and QEMU refuses a number that is there twice.
+    // A directly booted kernel has boot index 0, and QEMU refuses duplicate indices.
     let boot_index = |kind, name: &str, index: usize| {
         1 + spec.boot.rank(kind, name).unwrap_or(spec.boot.order.len()) * RANK_INDICES + index
     };

@@ -361,7 +361,7 @@ impl VmDir {
 
     /// The socket of the guest's first serial port. It serves one program at a time.
     pub(crate) fn serial_socket(&self) -> PathBuf {
-        // No longer than the API's: what had room for that before there was this one still has.
+        // The name is no longer than the API socket's, so it fits the limit on socket paths wherever the API socket did.
         self.path.join("tty.sock")
     }
 

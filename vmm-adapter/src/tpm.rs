@@ -47,7 +47,7 @@ pub(crate) fn process(dir: &VmDir) -> Option<Process> {
 /// Ends the TPM of a VM that does not run.
 pub(crate) fn end(dir: &VmDir) {
     if let Some(process) = process(dir).filter(|process| !process.wait(EXIT_TIMEOUT.into())) {
-        // If it stays, it still has no guest, and no later start uses its directory.
+        // If the TPM process survives the kill, it still has no guest, and no later start uses its directory.
         process.kill().ok();
         process.wait(EXIT_TIMEOUT.into());
     }

@@ -35,7 +35,7 @@ use crate::replica::{Header, Reply, Request, Span, Status};
 
 /// Maximum number of requests that a peer reactor may have in flight on one link.
 pub const CREDITS: usize = 256;
-/// The same for all its lanes together. Slots that no credit stands for are never touched, and take no memory.
+/// Maximum requests in flight on all lanes of a peer reactor together. Slots without a credit are never touched, and take no memory.
 const CREDITS_OF_LANES: u16 = 512;
 /// Number of slots. The replies in a batch return their credits while they still hold slots, hence the extra ones.
 const SLOTS: usize = CREDITS + FRAMES_MAX;

@@ -119,7 +119,7 @@ impl Space {
         let is_in_one =
             layout.misplaced == 0 && (layout.code.0.is_none() || layout.cold_class == layout.class);
         let own = layout.class.as_deref().filter(|_| is_in_one).unwrap_or(ANY_CLASS);
-        // Of so many parts in different domains, so many are data. A disk that is away gets its part later.
+        // Of `width` parts in different failure domains, `of_data` hold data. An unavailable disk gets its part later.
         let (width, of_data) = layout
             .code
             .0

@@ -180,7 +180,7 @@ fn connect(plan: &Plan<'_>) -> Result<(Vec<Queue>, Vec<Lane>)> {
             is_last: true,
         };
         let mut lane = Lane::new(stream, load, range, (0, 1), lanes.len() as u64);
-        // Its requests are never in flight, so the tags are not used.
+        // This lane's requests are never in flight, so the tags are not used.
         lane.idle = vec![(0, 0); load.work.depth];
         lanes.push(lane);
     }
@@ -275,7 +275,7 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
         work.rate.is_some() || details.rates != [0; 3] || details.think.is_some() || details.is_null
     };
     let has_rate = plan.loads.iter().any(is_timed);
-    // That of the server and that of this process.
+    // The resource usage of the server and of this process.
     let usages = || [pid, Some(std::process::id())].map(|pid| pid.and_then(Usage::of));
     let (mut before, mut sampled) = (None, from);
     let (mut polls, mut polls_empty) = (0, 0);

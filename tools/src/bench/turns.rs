@@ -47,7 +47,7 @@ impl Turns {
                 Phase::Running
                     if stream.in_flight == 0 && (stream.open_lanes == 0 || stream.is_over(now)) =>
                 {
-                    // A stream that another has ended passes that on to none.
+                    // A stream that was stopped by another stream does not stop further streams.
                     let exit = details.exit.filter(|_| !stream.is_stopped);
                     streams[number].phase = Phase::Ended;
                     self.has_ended_all |= exit == Some(Exit::All);

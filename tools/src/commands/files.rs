@@ -29,7 +29,7 @@ pub(super) struct FilesArgs {
 }
 
 fn text(listing: &FileListing) -> String {
-    // The guest chooses these, and a terminal would obey control characters.
+    // The guest chooses the names in a listing, and a terminal would obey control characters in them.
     let plain = |text: &str| text.replace(char::is_control, "?");
     let row = |file: &GuestFile| match &*file.kind {
         "file" => vec![size(file.size), local_time(file.time), plain(&file.name)],

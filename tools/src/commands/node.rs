@@ -339,7 +339,7 @@ impl SetupArgs {
             out_after: Duration::from_secs(self.out_after),
         };
         if self.setup_only {
-            // A node that keeps running tries a disk again, and says what is wrong with it. This one would end silently.
+            // A running node retries a bad disk and reports the problem. With `--setup-only` the node would exit silently.
             for text in &setup.disks {
                 if let Backend::Path(path) = text.parse::<DiskSpec>()?.backend {
                     check_formatted(&path).with_context(|| format!("nothing was set up: --disk {text}"))?;

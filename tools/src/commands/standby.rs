@@ -127,7 +127,7 @@ impl Following {
         else {
             return Ok(());
         };
-        // Connecting would create an empty one.
+        // Connecting to a missing directory would create an empty repository.
         let is_local = location.starts_with('/') && crate::flags::node::is_here(client.connection().1);
         ensure!(
             !is_local || Access::is_within_reach(location),

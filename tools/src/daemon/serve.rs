@@ -93,7 +93,7 @@ pub(crate) fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Where it is refused, few devices still work, and one too many says why it does not.
+    // If the limit cannot be raised, a few devices still work, and the first device beyond the limit reports the cause.
     setrlimit(Resource::Nofile, limit).ok();
 }
 

@@ -23,7 +23,7 @@ impl Machine {
             match &spec.backend {
                 Backend::Null(_) => {}
                 Backend::Memory(bytes) => disks.push(*bytes),
-                // Only the driver knows its size.
+                // Only the driver knows this device's size.
                 Backend::Path(path) if device_name(path).is_some() => devices.push(Device {
                     kind: Kind::Nvme,
                     numa: None,

@@ -19,9 +19,9 @@ const FORKS: &[i64] = &[
     libc::SYS_vfork,
 ];
 const DENIED: &[i64] = &[
-    // A filter cannot read its flags.
+    // A seccomp filter cannot read the flags of `clone3`.
     libc::SYS_clone3,
-    // A ring can open sockets.
+    // An io_uring can open sockets.
     libc::SYS_io_uring_setup,
     // Other processes, and the cores of reactors.
     libc::SYS_ptrace,

@@ -112,7 +112,7 @@ impl Jail {
                 cloud_hypervisor: Some(path.to_owned()),
                 qemu: None,
             });
-            // It would create this file.
+            // Cloud Hypervisor would otherwise have to create the API's lock file itself.
             File::create(dir.api_lock()).map_err(failed())?;
         } else if spec.boot.uefi {
             readable.push(uefi::find(spec.boot.secure)?.code);
@@ -172,7 +172,7 @@ impl Jail {
         for nic in &mut self.spec.networks {
             let opened = match kind {
                 VmmKind::Qemu => tap::open(&nic.tap).map(Some),
-                // It would fail to set the MTU. Without one, it tells the guest that of the tap.
+                // A confined Cloud Hypervisor would fail to set the MTU. If given no MTU, it reports the tap's to the guest.
                 VmmKind::CloudHypervisor => tap::give(&nic.tap, nic.mtu.take(), id).map(|()| None),
             };
             self.taps

@@ -23,7 +23,7 @@ pub(crate) fn link(volume: &str) -> PathBuf {
 /// Makes a link under a temporary name.
 fn new_link(dir: &VmDir, volume: &VolumeSpec) -> std::io::Result<PathBuf> {
     let new = dir.path().join(link(&volume.name)).with_added_extension("new");
-    // If the file stays, the next line reports that.
+    // If removal fails, `hard_link` reports the existing file.
     fs::remove_file(&new).ok();
     fs::hard_link(&volume.socket, &new).map(|()| new)
 }

@@ -13,7 +13,7 @@ use crate::runtime::VmDir;
 
 /// Neither Debian nor systemd gives out the ids from here on. The first 2^24 are for the children of tasks.
 pub const FIRST_FREE_ID: u32 = 0x7000_0000;
-/// So many that two starts in the same moment, or a file that was left with an old id, practically never meet.
+/// User ids for VMMs. The range is so large that an id practically never collides with a concurrent start or a leftover file.
 const IDS: Range<u32> = FIRST_FREE_ID + (1 << 24)..0x7f00_0000;
 pub(super) const KVM: &str = "/dev/kvm";
 

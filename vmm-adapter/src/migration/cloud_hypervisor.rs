@@ -261,7 +261,7 @@ fn adapt(message: &Message, here: &Value) -> io::Result<Message> {
                 "tap".into(),
                 here["net"][index].get("tap").ok_or_else(invalid)?.clone(),
             );
-            // That is the address of the source's tap.
+            // `host_mac` is the address of the source's tap.
             nic.remove("host_mac");
             // Only a VMM that may set the MTU gets one.
             nic.remove("mtu");
@@ -303,7 +303,7 @@ fn feed(mut vmm: &UnixStream, message: &Message, memory: &mut dyn Read, here: &V
                 false => Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
-        // Any other could start the guest.
+        // Any other message could start the guest.
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
@@ -338,7 +338,7 @@ fn load(
                 Message::new(COMPLETE_PAUSED, Vec::new()).call(&vmm)
             });
             if played.is_err() {
-                // It would wait for the rest for ever.
+                // The VMM would wait forever for the rest of the migration stream.
                 process.kill().ok();
             }
             let answer = waiting.join().expect("a request does not panic");

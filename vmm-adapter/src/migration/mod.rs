@@ -177,7 +177,7 @@ pub fn go_on(root: &RuntimeRoot, name: &str, frozen: Option<Frozen>) -> Result<(
 /// The path for the socket of a copy, without a file, and the VMM's URL for it.
 fn free_socket(dir: &VmDir) -> Result<(PathBuf, String), VmmError> {
     let path = dir.move_socket();
-    // If the file stays, the next step reports that.
+    // If removal fails, binding the socket reports the existing file.
     std::fs::remove_file(&path).ok();
     let seen = dir.seen_by(dir.user()?).move_socket();
     Ok((path, format!("unix:{}", seen.display())))

@@ -126,7 +126,7 @@ impl CloudInit {
             format!("--{end}\nContent-Type: {kind}\nContent-Transfer-Encoding: quoted-printable\n\n{text}\n")
         };
         let theirs = match is_mime(theirs) {
-            // With its own headers it is a part, and cloud-init walks through the parts in it.
+            // MIME user data has its own headers, so it is a valid part as it is. cloud-init walks through its nested parts.
             true => format!("--{end}\n{}\n", theirs.trim_start()),
             // cloud-init detects the type of a text/plain part from its first line.
             false => part("text/plain", theirs),

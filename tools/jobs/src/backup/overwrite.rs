@@ -26,9 +26,9 @@ pub(super) struct Traffic {
 #[derive(Default)]
 pub(super) struct Local<'a> {
     pub(super) size: u64,
-    /// Without it, zeros.
+    /// The backed-up disk whose data the volume holds. `None` means zeros.
     pub(super) equals: Option<(&'a Disk, &'a Files)>,
-    /// The MiBs of each piece that may differ from that.
+    /// The MiBs of each piece that may differ from `equals`.
     pub(super) unknown: BTreeMap<u64, u16>,
 }
 

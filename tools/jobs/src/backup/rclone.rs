@@ -58,7 +58,7 @@ pub(super) struct Rclone {
     _dir: tempfile::TempDir,
     /// With user and password, and without a slash at the end.
     url: String,
-    /// The same for the remote control.
+    /// The URL of rclone's remote control, in the same form as `url`.
     control: String,
     remote: String,
     /// Whether the server can rename a file. One that cannot is a store of objects, which appear whole.
@@ -221,14 +221,14 @@ impl Rclone {
             .envs(variables);
         command.envs([("RCLONE_USER", "unibody"), ("RCLONE_PASS", &password)]);
         command.envs([("RCLONE_RC_USER", "unibody"), ("RCLONE_RC_PASS", &password)]);
-        // After Ctrl-C it is still needed to remove the lock.
+        // rclone must survive Ctrl-C, since it is needed to remove the lock.
         command.process_group(0);
         command.env_remove("UNIBODY_TOKEN").env_remove("RESTIC_PASSWORD");
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        // Older versions of rclone fail with this variable, and have a flag for the same.
+        // Older versions of rclone fail if `AWS_CA_BUNDLE` is set. Their flag `--ca-cert` has the same purpose.
         if let Some(bundle) =
             std::env::var_os("AWS_CA_BUNDLE").filter(|_| matches!(location, Location::S3 { .. }))
         {
@@ -451,7 +451,7 @@ impl Storage for Rclone {
         let partial = (file.0, &*format!("{}{PARTIAL}{:.8}", file.1, random_word()?));
         let sent = self.send("POST", &path(partial), None, content);
         let written = sent.and_then(|_| self.rename(partial, file.1));
-        // What stays is removed by a prune.
+        // If the partial file cannot be removed now, a prune removes it.
         written.inspect_err(|_| drop(self.remove(partial)))
     }
 

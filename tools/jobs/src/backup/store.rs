@@ -51,7 +51,7 @@ struct Snapshots<'a> {
     name: String,
     /// The VM or volumes of which the snapshot `name` was requested. It is deleted on them when this is dropped.
     taken: Vec<(Kind, String)>,
-    /// The snapshots that earlier runs have left on these.
+    /// The snapshots that earlier runs have left on the VM or volumes in `taken`.
     earlier: Vec<(Kind, String, String)>,
 }
 
@@ -78,7 +78,7 @@ impl Snapshots<'_> {
         }
     }
 
-    /// What is not deleted expires.
+    /// Deletes the snapshots of earlier runs. A snapshot that cannot be deleted expires.
     fn delete_earlier(&mut self) {
         for (kind, of, name) in self.earlier.drain(..) {
             self.target.delete_snapshot(kind, &of, &name).ok();

@@ -22,7 +22,7 @@ use crate::vm::moves::MoveVm;
 const READS_PER_PASS: u64 = 260;
 /// Time for the guests to reach each other. A bridge that has missed the announcement takes five minutes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// So many answers cannot all have been on their way.
+/// The number of answers to wait for: more than can already have been in flight.
 const ANSWERS_MIN: u64 = 20;
 /// Pause between two counts of the answers.
 const POLL: Duration = Duration::from_millis(5);
@@ -169,7 +169,7 @@ pub(super) fn run(session: &mut Session, drill: &Drill, targets: &[String]) -> R
         session.plan.here.clone(),
     );
     let (log, caller) = (dir.path().join("answers"), caller_of(&name));
-    // The guest marks its first boot there.
+    // The guest marks its first boot in the volume, so the drill no longer knows that block's content.
     session.expected().forget(BLOCK as u64);
     start(
         session,

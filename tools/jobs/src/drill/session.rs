@@ -38,7 +38,7 @@ pub(super) struct Session {
     pub(super) socket: PathBuf,
     pub(super) status: DrillStatus,
     pub(super) certificate: Certificate,
-    /// One of the two exists: the load has the expected contents while it runs.
+    /// Either `expected` or `load` is set: the load owns the expected contents while it runs.
     expected: Option<Expected>,
     pub(super) load: Option<Load>,
     pub(super) rate: u64,
@@ -48,7 +48,7 @@ pub(super) struct Session {
     guest_errors: BTreeMap<String, u64>,
     /// The phase that requests count for, with its start and its requests so far.
     phase: Option<(&'static str, Instant, Tally)>,
-    /// The same for the next point of the curves, and the time between two points.
+    /// The start and the requests so far of the curves' next point, and the time between two points.
     point: (Instant, Tally, Duration),
     started: Instant,
     polled: Instant,

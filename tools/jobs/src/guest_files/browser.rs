@@ -17,11 +17,11 @@ const UNREADABLE: [&str; 4] = ["unknown", "swap", "crypto_LUKS", "BitLocker"];
 pub struct Browser<'a> {
     fish: Fish<'a>,
     file_systems: Vec<GuestFileSystem>,
-    /// Those with an operating system.
+    /// The file systems that hold an operating system.
     roots: Vec<String>,
-    /// The one at the root, and what could not be mounted below it.
+    /// The file system that is mounted at the root, and what could not be mounted below it.
     mounted: Option<(String, Vec<Gap>)>,
-    /// It is added to each listing.
+    /// A warning that is added to each listing.
     pub(crate) warning: Option<String>,
 }
 
@@ -110,7 +110,7 @@ impl<'a> Browser<'a> {
         let table = self.fish.text(&["inspect-get-mountpoints", root])?;
         let mut below = Vec::from_iter(pairs(&table).filter(|(path, _)| *path != "/"));
         below.sort_unstable();
-        // Windows has none.
+        // Windows has no fstab.
         let fstab = self.fish.text(&["cat", "/etc/fstab"]).unwrap_or_default();
         let mut gaps = gaps::not_found(&fstab, &Vec::from_iter(below.iter().map(|(path, _)| *path)));
         for (path, other) in below {
@@ -166,7 +166,7 @@ impl<'a> Browser<'a> {
         let mut names = Vec::from_iter(names.split(|byte| *byte == 0).filter(|name| !name.is_empty()));
         names.sort_unstable();
         let (more, mut files) = (names.drain(names.len().min(LISTED_MAX)..).count(), Vec::new());
-        // A list of `guestfish` cannot hold these.
+        // A list argument of `guestfish` cannot hold names with a single quote or a backslash.
         let (odd, plain): (Vec<_>, Vec<_>) = names
             .into_iter()
             .partition(|name| name.iter().any(|byte| b"'\\".contains(byte)));

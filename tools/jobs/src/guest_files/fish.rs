@@ -184,7 +184,7 @@ impl<'a> Fish<'a> {
         else {
             bail!("guestfish has no pipes")
         };
-        // If it has ended, its output shows that.
+        // Ignore a write error: if `guestfish` has exited, reading its output detects the exit.
         input.write_all(line.as_bytes()).ok();
         let (mut pending, mut errors, mut piece, mut heard) =
             (Vec::new(), Vec::new(), vec![0; 256 << 10], Instant::now());
@@ -234,7 +234,7 @@ impl<'a> Fish<'a> {
 
 impl Drop for Fish<'_> {
     fn drop(&mut self) {
-        // It was not waited for, so its number still belongs to it.
+        // The child has not been reaped, so its PID cannot have been reused.
         kill_process_group(Pid::from_child(&self.child), Signal::KILL).ok();
         self.child.wait().ok();
     }

@@ -28,7 +28,7 @@ pub(super) fn command(program: &str, is_confined: bool) -> Result<Command> {
     let mut command = Command::new(if is_confined { "prlimit" } else { program });
     command.stdin(Stdio::null());
     if !is_confined {
-        // The others may name the user's proxy or certificates.
+        // Remove only the secrets: other environment variables may name the user's proxy or certificates.
         for secret in ["UNIBODY_TOKEN", "RESTIC_PASSWORD", "AWS_SECRET_ACCESS_KEY"] {
             command.env_remove(secret);
         }

@@ -108,7 +108,7 @@ impl Stored {
             }
         };
         let (command, (ours, theirs)) = (qemu_img(true)?, UnixStream::pair()?);
-        // The child inherits it. A task starts no other program meanwhile.
+        // Clear close-on-exec so that `qemu-img` inherits the socket. A task starts no other program meanwhile.
         fcntl_setfd(&theirs, FdFlags::empty())?;
         let server = json!({ "type": "fd", "str": theirs.as_raw_fd().to_string() });
         let source = source(json!({ "driver": "nbd", "server": server }))?;
@@ -296,7 +296,7 @@ pub(super) fn open(
     let got = fill(&mut stream, &mut head)?;
     head.truncate(got);
     if got < format::HEAD {
-        // A failed download says more than the format of nothing.
+        // If the download has failed, report its error rather than an error about the format of truncated data.
         stream.end()?;
     }
     let format = choose(&head)?;

@@ -50,7 +50,7 @@ struct Temporary(Target, String);
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // Otherwise the end of the task deletes it.
+        // If this fails, the volume is deleted when the task ends.
         self.0.delete_volume(&self.1, false).ok();
     }
 }

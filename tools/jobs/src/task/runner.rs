@@ -74,7 +74,7 @@ fn serve<W: DeserializeOwned>(
         io::copy(&mut io::stdin(), &mut io::sink()).ok();
         cancel.store(true, Ordering::Relaxed);
         std::thread::sleep(STOP_TIMEOUT);
-        // There is such a group only if this process leads it.
+        // A process group with this PID exists only if this process leads it.
         kill_process_group(getpid(), Signal::KILL).ok();
         std::process::exit(2);
     });

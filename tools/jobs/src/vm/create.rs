@@ -93,7 +93,7 @@ impl CreateVm {
         NewVm::new(&self.spec, self.mirror, &self.layout, target, caller).make(|new| {
             if let Some(base) = base {
                 new.clone_image(name, base)?;
-                // A clone has the copies of its image, and no code that needs others.
+                // A clone has as many copies as its image, and no erasure code that needs a different number.
                 new.mirror = self
                     .mirror
                     .or(Some(base.mirror).filter(|&mirror| mirror != new.copies));

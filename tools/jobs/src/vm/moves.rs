@@ -65,7 +65,7 @@ impl MoveVm {
                     vm.memory,
                 );
                 if caller.has_cancelled() {
-                    // If it is too late for that, the next status says so.
+                    // If it is too late to cancel the move, the next status shows the outcome.
                     client.cancel_move(name).ok();
                 }
             } else if progress.is_none_or(|progress| progress.done)

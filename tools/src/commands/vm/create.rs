@@ -193,7 +193,7 @@ impl CreateArgs {
         };
         let has_defaults = format >= FORMAT_WITH_GUESTS && self.vmm != Some(VmmKind::CloudHypervisor);
         let is_windows = has_defaults && self.windows;
-        // It refuses to be installed with less.
+        // Windows 11 refuses to install with fewer than 2 CPUs or less than 4 GiB of memory.
         let is_windows_11 = is_windows && self.uefi;
         let (cpus, memory) = if is_windows_11 { (2, 4 << 30) } else { (1, 2 << 30) };
         let lacks_drivers = is_windows && self.image.is_none() && self.iso.len() == 1;
@@ -226,7 +226,7 @@ impl CreateArgs {
             vmm: self.vmm.or((!self.iso.is_empty()).then_some(VmmKind::Qemu)),
             ha: !self.no_ha,
             display: true,
-            // Windows has no driver for it.
+            // Windows has no driver for free page reporting.
             free_page_reporting: !self.windows && format >= FORMAT_WITH_FILTERS,
             cdroms: (1..=self.iso.len())
                 .map(|number| volume_name(&self.name, &format!(".iso{number}")))
@@ -323,7 +323,7 @@ fn as_task(
     caller: &Caller,
 ) -> Result<(Work, Files)> {
     let definition = job.check(status)?;
-    // These differ in each run of the same command, which is to resume its upload.
+    // The instance id and the password hash differ in each run. Clear them so that a repeated command resumes its upload.
     if let Some(cloud_init) = &mut job.spec.cloud_init {
         cloud_init.instance.clear();
         cloud_init.password.iter_mut().for_each(String::clear);

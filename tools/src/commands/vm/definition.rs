@@ -132,7 +132,7 @@ pub(super) fn set(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
         new.boot.order = words(order);
         let at = new.boot.order.iter().take_while(|entry| *entry != "disk").count();
         new.boot.order.splice(at..at, kept);
-        // That is the default, and only that works under Cloud Hypervisor.
+        // A trailing `disk` is the default, and Cloud Hypervisor supports only the default boot order.
         new.boot.order.pop_if(|last| last == "disk");
     }
     new.notes = args.notes.clone().unwrap_or(new.notes);

@@ -113,7 +113,7 @@ fn others(backend: &Backend, cipher: &Cipher) -> Result<Vec<(String, LockFile)>>
                 continue;
             }
             let sealed = match backend.storage.read((LOCKS, &name), None) {
-                // It may have been renewed.
+                // The lock's owner may have renewed it under another file name, so list the locks again.
                 Err(_) if listings < LISTINGS_MAX => continue 'list,
                 sealed => sealed?,
             };
@@ -133,7 +133,7 @@ fn conflict(backend: &Backend, cipher: &Cipher, exclusive: bool) -> Result<Optio
     for (name, other) in others(backend, cipher)? {
         let conflicts = exclusive || other.exclusive;
         if other.is_stale() {
-            // Its owner must be able to find out before anything happens that conflicts with it.
+            // Remove a stale lock before doing work that conflicts with it, so that its owner can notice the loss.
             if conflicts && is_locked {
                 backend.storage.remove((LOCKS, &name))?;
             } else if may_remove && (conflicts || other.is_dead()) {
@@ -243,7 +243,7 @@ impl Drop for Lock {
             thread.join().ok();
         }
         if let Some(name) = self.backend.lock_name().take() {
-            // One that stays becomes stale.
+            // If removal fails, the lock expires after 30 minutes.
             self.backend.storage.remove((LOCKS, &name)).ok();
         }
     }

@@ -83,11 +83,11 @@ impl Repository {
     /// Adds the intact packs that no index file has, without writing anything. With `salvages` it also finds the remains of the
     /// damaged ones.
     pub(super) fn adopt(&self, salvages: bool) -> Result<Adopted> {
-        // A pack is written before its index file, so in this order none seems to be missing.
+        // Read the index before listing the packs: a pack is written before its index file, so no pack then seems to be missing.
         let (files, sizes) = (self.index_files()?, self.backend.packs()?);
         let (known, mut found, mut remains) = (packs_in(&files), Vec::new(), Vec::new());
         for id in sizes.keys().filter(|id| !known.contains(id)) {
-            // A passing error must not make an intact pack count as lost.
+            // Retry once: a transient error must not make an intact pack count as lost.
             let read = || self.backend.read(FileType::Pack, id);
             let pack = read().or_else(|_| read()).unwrap_or_default();
             self.backend.caller.check()?;
@@ -161,7 +161,7 @@ impl Repository {
         self.drop_broken(files, &sizes, suspects)
     }
 
-    /// The same before a new backup. Beside other runs, packs without an index are probably theirs, and are not read.
+    /// Mends the index before a new backup. While other runs are active, unindexed packs are probably theirs, and are not read.
     pub(super) fn mend_for_run(&self) -> Result<()> {
         if lock::has_company(&self.backend, &self.cipher) {
             let files = self.index_files()?;

@@ -214,7 +214,7 @@ impl Repository {
         )
     }
 
-    /// The same for a reader. It goes on without a lock if the repository is read-only or full, or has a lock that was left.
+    /// Takes a shared lock for a reader. Returns `None` if the repository is read-only or full, or has an abandoned lock.
     pub(super) fn lock_to_read(&self) -> Result<Option<Lock>> {
         let lock = Lock::shared(&self.backend, &self.cipher);
         self.backend.caller.check()?;
@@ -231,11 +231,11 @@ impl Repository {
         self.backups_where(|_| true)
     }
 
-    /// The same, but only the files with wanted ids are read.
+    /// Like `backups`, but reads only the files with wanted ids.
     fn backups_where(&self, is_wanted: impl Fn(Id) -> bool + Sync) -> Result<Vec<Backup>> {
         let read = |id: Id| match self.backend.read(FileType::Snapshot, &id) {
             Ok(sealed) => anyhow::Ok(Some((id, sealed))),
-            // After a failed read an older backup must not pass for the newest, unless this one was just forgotten.
+            // A failed read is an error unless the backup was just forgotten: an older backup must not pass for the newest.
             Err(error) => match self.backend.list(FileType::Snapshot)? {
                 now if now.iter().any(|(there, _)| *there == id) => Err(error),
                 _ => Ok(None),
@@ -306,7 +306,7 @@ impl Repository {
         self.load_index()
     }
 
-    /// The same without damaged copies of data that is stored twice. With `salvages` it has all that is intact, and nothing may be
+    /// Reads the index without damaged copies of duplicate data. With `salvages` it has all intact data, and nothing may be
     /// written afterwards.
     pub(super) fn checked_index(&self, salvages: bool) -> Result<Index> {
         let mut adopted = self.adopt(salvages)?;
@@ -351,7 +351,7 @@ impl Repository {
         let stored = self.store_locked(index, new, write, check);
         let written = std::mem::take(&mut self.backend.run().packs);
         drop(lock);
-        // What stays is used by the next run, or pruned.
+        // Packs that cannot be discarded are used by the next run, or pruned.
         stored.inspect_err(|_| drop(self.discard(&written)))
     }
 

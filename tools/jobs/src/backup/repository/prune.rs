@@ -48,7 +48,7 @@ impl Repository {
                 }
             }
         }
-        // These two hide the files that are damaged.
+        // These two calls hide damaged snapshot and index files from `rustic_core`.
         self.backups()?;
         self.index_files()?;
         for (name, size) in self.backend.storage.list(FileType::Snapshot.dirname())? {

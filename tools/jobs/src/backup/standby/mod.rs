@@ -384,7 +384,7 @@ impl Job<'_> {
             backup: Some(backup.id.clone()),
             ..point
         }))?;
-        // Never false: an earlier attempt may have killed it.
+        // `killed` is true or null, never false: an earlier attempt may have killed the VM.
         Ok(json!({ "vm": name, "backup": backup, "killed": killed.then_some(true) }))
     }
 
@@ -446,7 +446,7 @@ impl Job<'_> {
     fn revoke(&self) -> Result<()> {
         let (name, repository, site) = (self.name, self.repository()?, self.site()?);
         let is_here = |one: &Backup| one.label.is_from(&Some(site.clone()));
-        // An earlier attempt to take it back may have lost against another site.
+        // An earlier attempt to take the handover back may have lost a race against another site.
         match repository
             .backups_of_vm(name)?
             .iter()

@@ -6,7 +6,7 @@ use unibody_vmm_adapter::spec::NicModel;
 
 /// Longest description, bytes.
 pub(super) const BYTES_MAX: usize = 16 << 20;
-/// The same for one of keys and values, which has no licence texts or icons.
+/// Longest key-value description, bytes. That format has no licence texts or icons.
 const LINES_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]

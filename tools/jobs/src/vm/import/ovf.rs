@@ -131,7 +131,7 @@ fn read_virtualbox<'a>(vm: &mut Description, machine: Node<'a, 'a>, hardware: No
     let setting = |name, key| all(hardware, name).find_map(|node| value(node, key));
     vm.is_windows |= value(machine, "OSType").is_some_and(is_windows);
     vm.has_uefi = setting("Firmware", "type").is_some_and(|kind| kind.starts_with("EFI"));
-    // Only its UEFI variables have that setting.
+    // Only the VM's UEFI variables record whether Secure Boot is on.
     vm.dropped
         .extend(vm.has_uefi.then(|| "Secure Boot, if it was on".into()));
     vm.has_tpm = setting("TrustedPlatformModule", "type").is_some_and(|kind| kind != "None");
