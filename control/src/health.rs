@@ -114,7 +114,7 @@ fn output(mut command: Command, timeout: Duration) -> io::Result<Vec<u8>> {
             Err(_) => break Err(io::ErrorKind::TimedOut.into()),
         }
     };
-    // It may have ended already.
+    // The child may have exited already.
     child.kill().ok();
     child.wait()?;
     result

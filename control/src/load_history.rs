@@ -53,7 +53,7 @@ fn values(load: &Load) -> Values {
 }
 
 fn load(mut values: Values) -> Load {
-    // Without requests this is not a number, which becomes zero.
+    // Without requests the quotient is NaN, which is later converted to zero.
     values[6] /= values[2] + values[3];
     let [
         cpu,
@@ -193,7 +193,7 @@ impl Recorder {
 
     /// Deletes all files, because the control state needs their room.
     pub(crate) fn give_way(&self) {
-        // There may be none.
+        // The directory may not exist.
         fs::remove_dir_all(&self.dir).ok();
     }
 

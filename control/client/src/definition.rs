@@ -131,7 +131,7 @@ impl Definition {
             allow: _,
         } in networks
         {
-            // It opens code of the kernel to the guest.
+            // vhost exposes code of the host's kernel to the guest.
             all.extend(vhost.then(|| "vhost = true".to_owned()));
             all.extend((!tap.is_empty()).then(|| format!("tap = {tap:?}")));
             all.extend(

@@ -110,7 +110,7 @@ pub enum LocalRequest {
         count: u64,
     },
     /// Report the node's scheduled backups, and let them go on. The leader asks this.
-    // Only leaders of version 0.4.0 do, and later nodes refuse.
+    // Only leaders of version 0.4.0 send this request, and nodes of later versions refuse it.
     Backups {
         /// The ticket in the node's last answer. With any other, the request only reports.
         ticket: u64,

@@ -163,7 +163,7 @@ pub fn client(token: &str) -> Arc<ClientConfig> {
         .add(authority(token).der().clone())
         .expect("the certificate is well-formed");
     if let Some(key) = key_in(token) {
-        // All authorities have the same subject, and the key is the end of its structure.
+        // All authorities have the same subject, so only the key is replaced. It is the last part of SubjectPublicKeyInfo.
         let info = &mut roots.roots[0].subject_public_key_info;
         *info = [&info[..info.len() - key.len()], &key].concat().into();
     }

@@ -23,7 +23,7 @@ use crate::address::Address;
 const DAY: u64 = 24 * 3600;
 /// The lifetimes of the authority and of the nodes' certificate.
 const LIFETIMES: (u64, u64) = (20 * 365 * DAY, 396 * DAY);
-/// So long before its end, a certificate is renewed or reported.
+/// How long before its expiry a certificate is renewed or reported.
 pub(crate) const NOTICE_SECONDS: u64 = 30 * DAY;
 
 /// The hosts in the addresses of a node.
@@ -208,7 +208,7 @@ fn has_name(certificate: &Certified, name: &str) -> bool {
         .any(|known| known == name || Some(known) == wildcard.as_ref())
 }
 
-/// The certificate of a node for a browser that asks for this name. One that uses an address asks for none.
+/// The certificate of a node for a browser that asks for this name. A browser that connects by IP address sends no name.
 pub(crate) fn choose<'a>(
     access: &'a Access,
     node: Option<&Node>,
@@ -244,7 +244,7 @@ pub(crate) fn check(new: NewCertificate, now: u64) -> Result<Certified, String> 
         .key
         .clone()
         .ok_or("there is no private key: give its file too")?;
-    // Viewers can read this, so it has nothing but the certificates.
+    // Viewers can read the stored PEM, so it is rebuilt from the certificates alone, without the key.
     let pem = (0..files.certificates.len())
         .map(|first| files.chain(first))
         .min_by_key(|chain| tls::certified_key(chain, &key).is_err());

@@ -50,7 +50,7 @@ fn convert(file: &[u8], passphrase: &str) -> Result<String, String> {
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
         let output = command.spawn().and_then(|mut child| {
-            // It may refuse the file before it has read all of it.
+            // Write errors are ignored: `openssl` may refuse the file before it has read all of it.
             child.stdin.take().map(|mut input| input.write_all(file));
             child.wait_with_output()
         });

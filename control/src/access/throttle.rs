@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// After so many failures a pair of name and address waits 1 s, and twice as long after each further one, up to the second number.
+/// The failures after which a pair of name and address waits 1 s, and the longest wait in seconds. Further failures double the wait.
 const PAIR: (u32, u64) = (5, 15 * 60);
 /// The failures of an address in a minute.
 const ADDRESS_MAX: u32 = 20;
-/// After so many failures in an hour, a name gets one attempt in so many seconds from new addresses.
+/// The failures in an hour after which a name is throttled, and the seconds between its attempts from new addresses from then on.
 const NAME: (u32, u64) = (100, 10);
 /// Limit on each table.
 const ENTRIES_MAX: usize = 4096;

@@ -269,7 +269,7 @@ impl Agent {
             self.disks
                 .drop_orphans(context, state, |volume| !held.contains_key(&volume.0));
         } else if cause != Cause::Volumes {
-            // The replicas may be needed until then: a state that was restored from a backup may have outdated placements.
+            // Orphans stay until their volume is fully served: a state that was restored from a backup may have outdated placements.
             let served = std::cell::LazyCell::new(|| self.volumes.fully_served(&context.plane.status()));
             self.disks
                 .drop_orphans(context, state, |volume| served.contains(&volume));
@@ -309,7 +309,7 @@ impl Agent {
         self.status_with(volumes, &shards)
     }
 
-    /// The same without the volumes.
+    /// The status of the node without its volumes.
     pub(crate) fn status_of_disks(&self) -> NodeStatus {
         self.status_with(Vec::new(), &self.context.plane.status_without_volumes())
     }

@@ -105,7 +105,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
         )
     }));
     if status.shutdown.is_some() {
-        // Machines and their disks are expected to go.
+        // A shutdown causes these conditions.
         let expected = ["no-majority", "node-lost", UNAVAILABLE];
         for one in all.iter_mut().filter(|one| expected.contains(&&*one.kind)) {
             one.parent = Some(SHUTDOWN.into());
@@ -434,7 +434,7 @@ fn of_backlogs<'a>(volumes: impl Iterator<Item = &'a VolumeStatus>) -> Vec<Condi
     BacklogStatus::sums(behind).into_iter().map(of_work).collect()
 }
 
-/// The same as warnings of a status.
+/// The conditions about backlogs, as warnings for a status.
 pub(crate) fn backlog_warnings<'a>(volumes: impl Iterator<Item = &'a VolumeStatus>) -> Vec<String> {
     of_backlogs(volumes)
         .iter()

@@ -102,7 +102,7 @@ impl Watch {
                 && seen.lasted > 0
                 && (seen.condition.kind != MAINTENANCE || seen.lasted >= needed(seen))
         });
-        // What has begun a little later is told in the same message.
+        // Once one new condition has lasted long enough, the younger conditions are sent in the same message.
         let is_ripe = |seen: &&Seen| seen.lasted >= needed(seen);
         if !new.iter().any(is_ripe) {
             new.clear();

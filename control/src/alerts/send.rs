@@ -27,7 +27,7 @@ fn security(mail: &Mail) -> String {
         .parse::<axum::http::Uri>()
         .ok()
         .and_then(|url| url.host().map(str::to_owned));
-    // Nobody is between a node and its own relay, whose certificate is usually self-signed.
+    // Traffic to a mail relay on this machine cannot be intercepted, and the relay's certificate is usually self-signed.
     let is_local = host.is_some_and(|host| {
         host == "localhost"
             || host
@@ -59,7 +59,7 @@ fn request(channel: &Channel, message: &Message, file: &str, now: u64) -> (Strin
     match channel {
         Channel::Heartbeat(url) => (curl_option("url", &url.0), String::new()),
         Channel::Mail(mail) => {
-            // The path is the name with which curl greets. Without one it would take that of the file.
+            // curl sends the URL's path as its EHLO name. Without a path it would send the name of the uploaded file.
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             let url = format!("{}/{host}", mail.server.trim_end_matches('/'));
             (

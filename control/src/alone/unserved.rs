@@ -26,7 +26,7 @@ impl Alone {
             saved.remove(&spec.name);
             let size = state.volumes.get(&spec.name).map(|record| record.size);
             if size.is_none() && self.agent.disks.has_later_volumes() {
-                // Its guest would find an empty disk.
+                // If the volume were created again, its guest would find an empty disk.
                 tracing::warn!(
                     "volume {} is not created, since it may be one of the newer ones. If it should begin empty, use `unibody \
                      volume create`",

@@ -212,7 +212,7 @@ impl Alone {
                 disk = name,
                 "disk {name} is an older copy of itself: all of it is rebuilt from the newer copies"
             );
-            // The owners learn that its replicas are stale before it is in service.
+            // The owners must learn that the disk's replicas are stale before the disk is in service.
             self.agent.reconcile(self.store.view(), Cause::Volumes);
             self.agent.disks.open(&self.agent.context, index);
         }

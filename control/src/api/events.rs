@@ -260,7 +260,7 @@ pub(super) async fn record_request(
         return next.run(request).await;
     };
     let (head, body) = request.into_parts();
-    // The admission has read it, within its limit.
+    // `admit` has already read the body and enforced its size limit.
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     if route.as_str() == "/v1/drills/{name}/renew" && bytes.len() <= "{}".len() {
         // A renewal that changes nothing comes every few seconds.
@@ -294,7 +294,7 @@ fn arguments(path: &str, body: &[u8]) -> Option<String> {
     }
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let argument = |key| match &body[key] {
-        // No value can close the list, and pass for the outcome.
+        // Parentheses are replaced, so that a value cannot close the argument list and forge the request's outcome.
         Value::String(text) => Some(format!("{key} {}", text.replace(['(', ')'], "?"))),
         Value::Number(bytes) if matches!(key, "size" | "memory") => {
             Some(format!("{key} {}", size(bytes.as_u64()?)))

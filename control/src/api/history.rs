@@ -57,7 +57,7 @@ pub(super) async fn history(
         samples: Vec::new(),
         missing: Vec::new(),
     };
-    // The nodes record a step at slightly different times, and a sum of some would look like a drop.
+    // The nodes record a step at slightly different times, and a sum over only some nodes would look like a drop in load.
     let mut complete = u64::MAX;
     if !headers.contains_key(PASSED_ON) {
         if of == "cluster" {

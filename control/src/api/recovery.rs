@@ -61,7 +61,7 @@ pub(super) async fn await_ledger(
         !request.method().is_safe() && !matches!(route.as_str(), "/v1/nodes/{node}/command" | "/v1/session");
     let response = next.run(request).await;
     if is_change && response.status().is_success() && api.cluster.view().state.recovery.is_active() {
-        // Another node may have committed it.
+        // Get the newest state, since another node may have committed the change.
         let (view, _) = api.view().await;
         let (api, state) = (&api, &*view.state);
         let has_it = |node| async move {

@@ -67,7 +67,7 @@ pub(super) async fn rotate(
         }
         api.propose(Command::Keys(KeyCommand::Revoke(node))).await?;
     }
-    // The key ends even if the rotation has to wait: until then the lost machine would receive the log.
+    // The node key is revoked even if the rotation has to wait: otherwise the lost machine would keep receiving the log.
     let refuse = |why: Problem| {
         let done = lock_out
             .as_ref()

@@ -68,7 +68,7 @@ fn refuse(api: &Api, from: IpAddr, why: &str) -> Failure {
 
 async fn hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let turn = HASHING.acquire().await;
-    // The turn lasts even if the client disconnects.
+    // The blocking task holds the permit until hashing ends, even if the client disconnects.
     let done = tokio::task::spawn_blocking(move || (work(), turn).0).await;
     done.map_err(|error| unavailable(error.to_string()))
 }

@@ -43,7 +43,7 @@ pub struct Formats {
 }
 
 impl Formats {
-    /// Those of this program.
+    /// The formats of this program.
     pub fn own() -> Self {
         Formats {
             version: env!("CARGO_PKG_VERSION").into(),

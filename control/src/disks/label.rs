@@ -167,7 +167,7 @@ impl Label {
         for offset in [0, label.bytes - MARGIN] {
             device.write_zeroes(offset, MARGIN)?;
         }
-        // A store under a key that nobody keeps shows now whether there is room for one.
+        // Create a store under a throwaway key, to find out now whether the disk has room for a store.
         label.make_store(device, &label.cipher(&Secret(crate::random::draw())).0, progress)?;
         Ok(label.write(device)?)
     }

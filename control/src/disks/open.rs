@@ -135,7 +135,7 @@ pub(crate) fn open(
             power,
             bytes,
             free: bytes,
-            // It has no table.
+            // A null disk has no chunk table.
             replicas_max: SEALED_MAX as u64,
             no_log: None,
             is_encrypted: false,

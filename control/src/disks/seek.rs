@@ -123,7 +123,7 @@ pub(crate) fn search(reads: &Reads, Targets { paths, wanted, taken }: Targets) -
         let seen = reads.each(paths, |path| {
             Some((fs::canonicalize(&path).ok()?, sighting(path)?))
         });
-        // Afterwards, since a device may appear during the search.
+        // The paths in use are resolved after the search, since a device may appear during it.
         let taken = reads.each(taken.clone(), |path| fs::canonicalize(path).ok());
         let free = seen
             .into_iter()
@@ -191,7 +191,7 @@ pub(crate) fn assign<'a>(
     let rank = |disk: &&NodeDisk| {
         let identity = identity(disk);
         (
-            // As it is written: to follow a path that hangs would stop the agent, and with it the node's lease.
+            // Paths are compared unresolved: resolving a path that hangs would block the agent, and the node would lose its lease.
             file_path(&disk.spec) != Some(&found.path),
             identity != Some(found.disk),
             identity.is_some(),

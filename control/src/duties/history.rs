@@ -14,7 +14,7 @@ use crate::cluster::handle::{ClusterHandle, usage};
 use crate::failure::name_of;
 use crate::load_history::{COARSE, COUNTERS, Counts, FINE, Loads, Recorder, traffic};
 
-/// It may be held while files are read or written, so only threads that may block take it.
+/// Locks the recorder. The lock may be held during file I/O, so only threads that may block take it.
 pub(crate) fn lock(recorder: &Mutex<Recorder>) -> MutexGuard<'_, Recorder> {
     recorder.lock().unwrap_or_else(PoisonError::into_inner)
 }

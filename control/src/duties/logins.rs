@@ -16,7 +16,7 @@ pub(crate) async fn report_failures(handle: ClusterHandle, failures: Failures) {
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
         if let Some((count, from)) = failures.send_replace(None) {
-            // No user can have this name, so these events displace those of nobody.
+            // No user can be named "(unknown)", so these events displace no real user's events.
             handle.cluster.record_request(
                 "(unknown)",
                 &from.to_string(),

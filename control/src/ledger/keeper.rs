@@ -35,7 +35,7 @@ struct Progress {
     name: String,
     /// The number of changes that it covers.
     count: u64,
-    /// It gets no frames that cover fewer: it may have had more when it was opened.
+    /// Frames that cover fewer changes than this are not written: the ledger may have had more when its disk was opened.
     least: u64,
     writes_since: Option<Instant>,
     trouble: Option<&'static str>,

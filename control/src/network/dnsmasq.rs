@@ -117,7 +117,7 @@ impl Server {
 
     /// Ends the server, if it runs.
     pub(super) fn stop(&self) {
-        // With SIGTERM it also ends its children, which have its sockets.
+        // SIGTERM comes first, so that dnsmasq also ends its children, which have inherited its sockets.
         for signal in [Signal::TERM, Signal::KILL] {
             if self.pid().is_some_and(|pid| kill_process(pid, signal).is_ok()) {
                 let end = Instant::now() + END_TIMEOUT;

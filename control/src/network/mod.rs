@@ -65,7 +65,7 @@ pub fn interface_of(address: std::net::IpAddr) -> Option<(String, u32, Option<u6
 /// Removes the networks that a node made before it lost its directory. With its new one, it would take their devices for the
 /// operator's, and refuse their VLANs. Blocks.
 pub(crate) fn remove_orphans(state: &State, node: NodeId) -> Result<(), String> {
-    // A machine without `ip` has none.
+    // A machine without `ip` has no networks to remove.
     let Ok(links) = Links::read() else { return Ok(()) };
     for key in state.networks.values().map(|network| Key(network.id)) {
         if let Some(owner) = links

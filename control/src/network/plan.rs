@@ -138,7 +138,7 @@ impl Owner {
         &self.alias
     }
 
-    /// The same with a digest of the device's settings.
+    /// The shared alias, followed by a digest of the device's settings.
     pub(super) fn alias_with(&self, settings: &str) -> String {
         format!("{}:{}", self.alias, digest(settings))
     }

@@ -119,7 +119,7 @@ impl Provider {
         self.write_rules(round, rules::nat(key, nat, &round.surroundings))?;
         let commands = devices::nat(round.owner, round.links, key, nat);
         if !commands.is_empty() {
-            // Its sockets may be bound to an earlier bridge.
+            // The sockets of dnsmasq may be bound to an earlier bridge.
             server.stop();
             ip(&commands)?;
         }

@@ -19,7 +19,7 @@ static BOOT: LazyLock<String> =
 /// The addresses of a guest in a NAT network.
 pub(crate) type Binding = (Mac, std::net::Ipv4Addr);
 
-/// Those with which a VM was started on the node in this directory, for each tap.
+/// For each tap, the addresses with which a VM was started on the node in this directory.
 pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
     let record = RecordDir::new(node_dir).read(vm);
     record
@@ -29,7 +29,7 @@ pub(crate) fn bindings(node_dir: &Path, vm: &str) -> Vec<Option<Binding>> {
         .collect()
 }
 
-/// The same for the MACs, which are also known in bridged networks.
+/// For each tap, the MAC with which a VM was started. Unlike bindings, MACs are also known in bridged networks.
 pub(crate) fn macs(node_dir: &Path, vm: &str) -> Vec<Option<Mac>> {
     let record = RecordDir::new(node_dir).read(vm);
     record

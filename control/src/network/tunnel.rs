@@ -13,7 +13,7 @@ use super::tool::BRIDGE;
 
 /// How long the addresses of a host name are kept.
 const RESOLVED_FOR: Duration = Duration::from_secs(60);
-/// The same for a name that has never resolved. Meanwhile its node has no tunnel, and the rules do not protect it.
+/// When to retry a name that has never resolved. Meanwhile its node has no tunnel, and the rules do not protect it.
 const UNRESOLVED_FOR: Duration = Duration::from_secs(5);
 /// Pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -228,7 +228,7 @@ impl Cluster {
         self.core.record(kind, subject, text);
     }
 
-    /// The same for the request of a user, from an address.
+    /// Records an event for a user's request from an address, in the background like `record`.
     pub(crate) fn record_request(&self, user: &str, from: &str, text: String) {
         self.core.record_request(user, from, text);
     }

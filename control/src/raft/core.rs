@@ -237,7 +237,7 @@ impl Core {
             raft.heartbeat(is_able);
             raft.elect(is_able && left.is_zero());
             if is_able && self.is_only_voter_and_follows().await {
-                // It need not wait for a timeout, in which its guests would wait too. An error means that Raft has stopped.
+                // The only voter skips the election timeout, which would stall its guests. An error means that Raft has stopped.
                 self.raft.trigger().elect().await.ok();
             }
             let changed = tokio::select! {

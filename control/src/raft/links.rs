@@ -48,7 +48,7 @@ const UNHEARD_MAX: Duration = Duration::from_secs(30);
 /// A node leaves the lead to a better connected voter after this time: until then that voter may not have noticed a node
 /// that has died.
 const YIELD_AFTER: Duration = Duration::from_secs(2);
-/// It does so for 10 of every 30 seconds. The other voter may need this node's log before it can win.
+/// A node yields the lead for only 10 of every 30 seconds. The other voter may need this node's log before it can win.
 const YIELD_SECONDS: (u64, u64) = (10, 30);
 
 /// The outcome of a probe.
@@ -56,7 +56,7 @@ const YIELD_SECONDS: (u64, u64) = (10, 30);
 pub(super) enum Outcome {
     /// The large message and its reply took this time.
     Answered(Duration),
-    /// The same, after a SYN was lost and sent again.
+    /// Like `Answered`, but a SYN was lost and sent again.
     Resent(Duration),
     /// The connection was refused or reset.
     Refused,

@@ -254,7 +254,7 @@ impl Plan {
             .rescued(&rescue)
             .map_err(|why| failed(why.to_string()))?;
         if let Err(why) = state.check() {
-            // Nodes run on with a flaw, so it is no reason to lose everything.
+            // Nodes keep running with a broken invariant, so the rescue fails only if the old state had passed the check.
             old.check().err().ok_or_else(|| failed(why.clone()))?;
             notes.push(format!("the control state has a flaw: {why}"));
         }

@@ -323,7 +323,7 @@ impl VmController {
                 continue;
             }
             if vm.stranded && vm.spec.run && !vm.leaves {
-                // Its old process has ended. With a new placement here, its volumes return to this node.
+                // The stranded VM's old process has ended. With a new placement here, its volumes return to this node.
                 if self.vms.get(name).is_none_or(|vm| vm.work.is_none()) {
                     self.place(context, name, Some(context.me), vm.epoch);
                 }
@@ -367,7 +367,7 @@ impl VmController {
                     forget_placement(&node.state_dir, name)?;
                     let nics = nics::connect(&node.networks, &state, name, &vm)?;
                     let _turn = turns.take();
-                    // It may have been stopped or placed elsewhere while it waited.
+                    // The VM may have been stopped or placed elsewhere while it waited for its turn.
                     let now = &node.cluster.view().state;
                     if now.shutdown.is_some() || time_to_end(now, node.me, name, Some(vm.epoch)).is_some() {
                         return Ok(());

@@ -9,7 +9,7 @@ use super::context::Context;
 
 /// Seconds for which the earlier VMs must have run.
 const HEAD_START_S: u64 = 10;
-/// After so long a VM starts in any case.
+/// The longest time that a VM waits for earlier VMs before it starts anyway.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(2);
 

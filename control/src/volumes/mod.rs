@@ -57,7 +57,7 @@ pub(crate) trait AnyNode {
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>>;
     /// Tells the operator about something that was done or has failed in the background.
     fn report(&self, subject: &str, text: String);
-    /// The same, as an event of another kind than that of snapshots.
+    /// Like `report`, but with the given kind of event instead of the kind for snapshots.
     fn report_as(&self, _: EventKind, subject: &str, text: String) {
         self.report(subject, text);
     }

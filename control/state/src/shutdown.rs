@@ -208,7 +208,7 @@ impl State {
                 self.shutdown = None;
                 for (name, node) in homes.into_iter().filter(|(_, node)| up.contains(node)) {
                     if let Some(vm) = self.vms.get(&name).filter(|vm| vm.spec.run && vm.node.is_none()) {
-                        // If it no longer fits there, the leader finds another node.
+                        // If the VM no longer fits on its former node, the leader finds another node.
                         self.place_vm(&name, Some(node), vm.epoch).ok();
                         self.vms.update_counts();
                     }

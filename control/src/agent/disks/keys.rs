@@ -48,7 +48,7 @@ pub(super) fn masters(
             .map_err(|_| STOPS)?
             .map_err(|why| format!("its key can not be saved: {why}"))?;
     }
-    // A new disk gets the last one, which the operator's recovery key must have.
+    // A new disk uses the last key of the list, so the key that the operator's recovery key contains is sorted last.
     let state = &alive()?.view().state;
     let mut all = Vec::from_iter(&state.keys.disks);
     all.sort_by_key(|(number, _)| Some(**number) == state.recovery.key);

@@ -371,7 +371,7 @@ impl Disks {
         };
         if let Some(file) = file.filter(|_| !is_recorded) {
             match known.is_some_and(|record| record.domain == domain) {
-                // Only its size has changed, by a log.
+                // Only the disk's size has changed, because a log was added.
                 true => context.propose(add.clone(), |_| Input::Changed),
                 false => drop(file.execute(&add)?),
             }

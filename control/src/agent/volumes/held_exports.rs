@@ -57,7 +57,7 @@ impl Volumes {
     pub(super) fn follow_format(&self, context: &Context, state: &State) {
         let has_moves = state.format >= FORMAT_WITH_MIGRATION && !context.is_alone();
         self.sessions.has_moves.store(has_moves, Ordering::Relaxed);
-        // Until then the node can go back to a release that renews no sockets.
+        // Before `FORMAT_WITH_KEYS`, the node can be downgraded to a release that renews no sockets.
         if let Some(host) = context
             .host
             .as_ref()

@@ -197,7 +197,7 @@ pub(in crate::api) async fn read_volume(
     if !recent_reads().contains_key(&read) {
         let mut event =
             Pending::new(&api, &who, peer.ip().to_string(), format!("read volume {name}")).await?;
-        // It stands for all reads of the interval, whatever becomes of this one.
+        // The event covers all reads of the interval, so it records success even if this read fails.
         event.status = Some(StatusCode::OK);
         recent_reads().insert(read, Instant::now());
     }

@@ -21,7 +21,7 @@ use unibody_dataplane::ids::CHUNK;
 use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
-/// So many chunks may always move at a time.
+/// The number of chunks that may always move at a time.
 const WINDOW_MIN: usize = 8;
 /// Most chunks that move at a time.
 const WINDOW_MAX: usize = 256;
@@ -37,7 +37,7 @@ type Replaced = (String, u32, Disk);
 /// may copy, so this follows the rate at which copies end.
 #[derive(Default)]
 pub(super) struct Window {
-    /// Those of the last plan. If their removal was refused, they must not count again.
+    /// The replaced replicas of the last plan. If their removal was refused, they must not count again.
     replaced: BTreeSet<Replaced>,
     /// The number of copies that each recent plan has found complete.
     copied: Vec<(Instant, usize)>,

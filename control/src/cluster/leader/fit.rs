@@ -30,7 +30,7 @@ impl Survey {
     pub(crate) fn missing(&self, state: &State, name: &str, vm: &Vm, node: NodeId) -> Vec<String> {
         match self.lacks(name, vm, node) {
             Some(lacks) => lacks.missing.clone(),
-            // Older programs cannot be asked. They pass on a VM that does not start.
+            // Nodes of older releases cannot be asked. If a VM does not start there, they hand it to another node.
             None if state.format < FORMAT_WITH_NETWORKS => Vec::new(),
             None => vec!["it has not answered whether it can run the VM".into()],
         }

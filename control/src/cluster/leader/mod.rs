@@ -75,7 +75,7 @@ fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
             && !reports.caught_up.load(Ordering::Relaxed)
         {
             // After a restore from a backup, the state may not have the last owners of its volumes yet
-            // (`agent::restored`).
+            // (`agent::disks::recovery::restored_state`).
             cluster.wait_beyond(view.applied, TICK);
             continue;
         }

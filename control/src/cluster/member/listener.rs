@@ -41,7 +41,7 @@ impl Unknown {
         if streams.len() >= UNKNOWN_MAX
             && let Some((_, oldest)) = streams.pop_first()
         {
-            // This wakes the thread that reads from it.
+            // The shutdown wakes the thread that reads from this connection.
             oldest.shutdown(Shutdown::Both).ok();
         }
         streams.insert(*next, stream);

@@ -146,7 +146,7 @@ impl Member {
         let (cluster, program, exports) = (self.cluster(), self.program(), self.agent.volumes.handles());
         let prepare = move || {
             check_program(&program, cluster.view().state.format)?;
-            // The election would be part of the pause.
+            // A leader resigns first, or the election would lengthen the pause of the guests' I/O.
             if cluster.is_leader() && cluster.status().voters.len() > 1 && !cluster.resign() {
                 return Err("no other node has become the leader: try again".into());
             }

@@ -22,7 +22,7 @@ impl Member {
             tracing::warn!("{error}");
         }
         self.context.fault_point("exec");
-        // The `exec` frees all at once.
+        // Skip the destructors: `exec` frees everything at once.
         std::mem::forget(self);
     }
 

@@ -127,7 +127,7 @@ impl Browsers {
             open.remove(idle.ok_or("this node is reading the files of two other backups or snapshots: try again, or use another node")?);
         }
         let questions = known.unwrap_or_else(|| {
-            // It makes the temporary clones of snapshots, for whichever operator asks.
+            // The process gets the API token, because it makes temporary clones of snapshots for whichever operator asks.
             let token = Secret(handle.cluster.keyring().derive(|secret| secret.api_token()).get());
             let assignment = Assignment {
                 task: String::new(),

@@ -38,7 +38,7 @@ pub(super) struct Group(pub(super) Child);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // It was not waited for, so its number still belongs to it.
+        // A child that still has an id was not reaped, so its PID cannot have been reused.
         if let Some(leader) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             kill_process_group(leader, Signal::KILL).ok();
         }

@@ -46,7 +46,7 @@ impl RaftLogReader<Types> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> RaftResult<Vec<Entry<Types>>> {
         let range = (Bound::Included(start), Bound::Excluded(end));
-        // Raft reads them again for each attempt to reach a dead follower. One entry is enough to find out whether it is back.
+        // Raft rereads the entries for each attempt to reach a dead follower. One entry is enough to find out whether it is back.
         let is_repeated = self.last_start.replace(start) == Some(start);
         let read = move |store: &Store| store.entries(range, if is_repeated { 0 } else { READ_MAX });
         self.store.retry(read, |e| StorageIOError::read_logs(e)).await

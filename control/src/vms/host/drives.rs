@@ -29,7 +29,7 @@ struct Drive {
     vm: String,
     /// The socket of the volume.
     volume: PathBuf,
-    /// That of a disk. A CD-ROM has none.
+    /// The instance of a disk's volume. A CD-ROM has none.
     instance: Option<u128>,
     listener: UnixListener,
     /// The present worker ends with this socket.

@@ -23,7 +23,7 @@ const QUIET_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Listed {
     /// The VMs that have a directory.
     pub(super) kept: Vec<String>,
-    /// Those that run, and are not fully confined.
+    /// The VMs that run and are not fully confined.
     pub(super) unconfined: Vec<String>,
     /// What is wrong with VMs that run.
     pub(super) troubles: BTreeMap<String, String>,
@@ -173,14 +173,14 @@ impl Host {
         }
         let state = match self.root.running(name) {
             Ok(Some(state)) => state,
-            // While its variables are being saved, it must not be started anywhere.
+            // While the VM's variables are being saved, it counts as running, so that no node starts it.
             Ok(None) => return !self.services.end(name),
-            // It may run. This does not affect the other VMs.
+            // The VM may be running. The error does not affect the listing of other VMs.
             Err(_) => return true,
         };
         let (vmm, cpu_percent) = (state.vmm.adapter(self.root.clone()), self.cpu_limit(name));
         let (is_starting, pid) = (self.services.is_starting(name), state.process.pid);
-        // This comes first, so that whatever happens from here on removes it, or no longer matches it.
+        // The `Quiet` entry is made first, so that any later change of the VM removes the entry or no longer matches it.
         let quiet = self.root.spec(name).ok().map(|spec| {
             let (log_bytes, since) = (self.root.log_bytes(name), Instant::now());
             Arc::new(Quiet {

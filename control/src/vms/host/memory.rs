@@ -15,7 +15,7 @@ use crate::vm_host::VmHost;
 const RESERVE: u64 = 256 << 20;
 /// For so long a new guest counts with all its memory, since it has not yet shown what it takes.
 const BOOT: Duration = Duration::from_secs(60);
-/// The same for a guest that is copied. The end of the copy releases it earlier.
+/// How long a migrating guest counts with all its memory. The end of the copy releases the reservation earlier.
 const COPY: Duration = Duration::from_secs(24 * 3600);
 /// For so long after the timeout of its shutdown, a guest may run again without a check of the memory that it had.
 const RESTART: Duration = Duration::from_secs(600);
@@ -112,7 +112,7 @@ impl Host {
         self.checked_need(&mut lock(&self.memory), spec).map(drop)
     }
 
-    /// The same for a guest that does start.
+    /// Checks that a guest can start here, and reserves its memory.
     pub(super) fn admit(&self, spec: &VmSpec) -> Result<(), String> {
         let mut reservations = lock(&self.memory);
         let bytes = self.checked_need(&mut reservations, spec)?;

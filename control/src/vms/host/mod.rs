@@ -468,7 +468,7 @@ impl VmHost for Host {
             VmAct::AddVolume(volume) => {
                 let spec = self.spec(name)?;
                 if spec.volumes.iter().any(|has| has.name == volume.volume) {
-                    // The VM was started with it.
+                    // The VM was started with this volume.
                     return Ok(serde_json::Value::Null);
                 }
                 let socket = socket.ok_or_else(|| not_served(&volume.volume))?;
@@ -481,7 +481,7 @@ impl VmHost for Host {
                 vmm.add_volume(name, &volume)
             }
             VmAct::RemoveVolume { volume, .. } => {
-                // The VM may have been started without it.
+                // The VM may have been started without this volume.
                 if self.spec(name)?.volume_names().any(|has| has == volume) {
                     vmm.remove_volume(name, volume, patience)
                         .map_err(|error| chain(&error))?;

@@ -23,7 +23,7 @@ struct Offer {
     vm: migration::Offer,
     /// The run of the UEFI variables.
     run: u64,
-    /// That of the TPM.
+    /// The run of the TPM's state.
     #[serde(default)]
     tpm_run: u64,
 }
@@ -44,7 +44,7 @@ impl Host {
         name: &str,
         step: impl FnOnce(&mut Option<Frozen>) -> Result<T, VmmError>,
     ) -> Result<T, String> {
-        // Without the specification a new VMM could not be started, so there is none that would need it.
+        // An unreadable specification is ignored: only a new VMM needs it, and no VMM can be started without it.
         let (before, spec) = (self.pid(name), self.root.spec(name).ok());
         let mut frozen = lock(&self.frozen).remove(name);
         let outcome = step(&mut frozen);
@@ -90,7 +90,7 @@ impl VmMover for Host {
     fn offer(&self, name: &str) -> Result<Vec<u8>, String> {
         let (run, tpm_run) = self.services.runs(name).map_err(|error| chain(&*error))?;
         self.services.set_source(name, true);
-        // So the save in the pause seldom has anything to do.
+        // Save now, so that little is usually left to save while the guest is paused.
         self.services
             .savers(name)
             .iter()

@@ -88,7 +88,7 @@ impl Saver {
         }
     }
 
-    /// The same, but a failure becomes an event, since the snapshot is taken anyway.
+    /// Like `save`, but a failure becomes an event, since the snapshot is taken anyway.
     pub(super) fn save_for_snapshot(&self) {
         if let Err(Failure::Error(why)) = self.attempt(false) {
             self.record_gap(&why);

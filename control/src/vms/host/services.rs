@@ -34,7 +34,7 @@ struct Plan {
     disks: Vec<(PathBuf, u128)>,
     /// The socket of the volume with the UEFI variables, and the VM's run.
     variables: Option<(PathBuf, u64)>,
-    /// The same for the TPM.
+    /// The socket of the volume with the TPM's state, and the VM's run.
     tpm: Option<(PathBuf, u64)>,
     /// The VM has ended, and these volumes have all that the local files have.
     is_saved: bool,

@@ -52,7 +52,7 @@ struct Note {
     /// For each NIC, the addresses to which the source has bound the guest. Older programs send none.
     #[serde(default)]
     bound: Vec<Option<crate::network::Binding>>,
-    /// The same for the MACs alone.
+    /// For each NIC, only the MAC to which the source has bound the guest. Older programs send none.
     #[serde(default)]
     macs: Vec<Option<unibody_state::Mac>>,
 }

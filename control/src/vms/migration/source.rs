@@ -68,7 +68,7 @@ struct Watched {
     handle: Handle,
     generation: u32,
     disturbances: u64,
-    /// It is a disk whose queues ran.
+    /// Whether the volume is a disk whose queues were running.
     ran: bool,
 }
 

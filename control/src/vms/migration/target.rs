@@ -42,7 +42,7 @@ impl Move<'_> {
                 .err()
                 .map_or("the source has not decided", String::as_str),
         );
-        // The source only measures the pause by this word.
+        // A failure to send `Runs` is ignored: the source uses the message only to measure the pause.
         self.settle(&note, || {
             drop(link.say(Word::Runs, &|waited| within(waited, CONNECT_TIMEOUT)))
         })
@@ -88,7 +88,7 @@ impl Move<'_> {
             }
         };
         (vm.epoch, vm.nics) = (number, theirs.nics.iter().enumerate().map(nic).collect());
-        // Its NICs may be other ones by now.
+        // The definition may by now have other NICs than the running guest.
         vm.spec.definition.clear();
         // The guest of an earlier stay has ended, but its VMM may still be there.
         self.kill()?;
@@ -112,7 +112,7 @@ impl Move<'_> {
             sockets.push((volume.config.name.clone(), socket));
         }
         let mut nics = nics::connect(&context.networks, &context.cluster.view().state, self.name, vm)?;
-        // The guest brings its own.
+        // The migrated guest brings its own MACs.
         nics.iter_mut().for_each(|nic| nic.mac = None);
         let mut guest = Guest {
             link,

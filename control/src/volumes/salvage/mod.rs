@@ -21,9 +21,9 @@ use crate::volumes::{AnyNode, Failed};
 /// The disks that are not in service.
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
-    /// Those that certainly are not, each with its name for an operator.
+    /// The disks that are certainly out of service, each with its name for an operator.
     pub(crate) away: BTreeMap<Disk, String>,
-    /// Those that may be in a moment, each with the reason.
+    /// The disks that may be in service in a moment, each with the reason.
     pub(crate) uncertain: BTreeMap<Disk, Problem>,
     /// The volumes that wait until a restored control state can be compared with their disks, each with what to do.
     pub(crate) held_back: BTreeMap<String, String>,

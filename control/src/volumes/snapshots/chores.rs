@@ -75,11 +75,11 @@ fn to_delete<'a>(
         });
     let last = expiring.clone().next()?;
     let (disk, fill) = fullest(fills, volume, CRITICAL)?;
-    // What a restore has left is in no other snapshot, so it goes last.
+    // The snapshot taken before a restore has data that no other snapshot has, so it is deleted last.
     let mut others = expiring.filter(|(name, _)| !name.starts_with(BEFORE_RESTORE));
     let (name, _) = match others.clone().next_back() {
         Some(newest) if fill >= FULL => newest,
-        // Until then one at a time: the last deletion may free enough.
+        // Until the disk is full, delete one snapshot at a time: sweeping the last deletion may free enough.
         _ if past.unswept.is_some() => return None,
         _ => others.next().unwrap_or(last),
     };

@@ -77,7 +77,7 @@ impl Cutting {
         }
     }
 
-    /// The same for the volumes of a running VM, which `quiesce` prepares.
+    /// Like `run`, for the volumes of a running VM, which `quiesce` prepares.
     pub(crate) fn run_with(
         self,
         quiesce: impl Fn() -> Option<Box<dyn Quiesced>>,

@@ -100,7 +100,7 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
                 keep_one_instant(&state, &mut volumes, &name)?;
             }
             if keeps_present {
-                // What is left would be deleted at once.
+                // On a nearly full disk, the snapshot of the present state would be deleted at once.
                 let fills = any_node.fills(&state);
                 for Named { name, .. } in &volumes {
                     check_fill(

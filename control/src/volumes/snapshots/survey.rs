@@ -184,7 +184,7 @@ pub(super) fn changes(
             .ok()
             .and_then(|later| Some(later.volumes.get(name)?.columns.clone()));
         let beneath = |chunk| {
-            // Its replicas do not know what they have missed.
+            // The replicas of a withheld chunk do not know which writes they have missed.
             if record
                 .salvage
                 .withheld
@@ -249,7 +249,7 @@ fn add_parts(
     size: u64,
 ) {
     let geometry = volume.geometry();
-    // So many extents in a row lie in one part.
+    // The number of consecutive extents that lie in one part.
     let run = geometry.unit().min(CHANGE_PART_BYTES) as usize / EXTENT;
     let run_mask = u16::MAX >> (EXTENTS_PER_REGION - run);
     for (chunk, replicas) in (0..geometry.chunks(size)).zip(&volume.chunks) {

@@ -188,7 +188,7 @@ impl<'a> ColumnPlacer<'a> {
                 .filter(|&column| columns.homes(column).last().is_none_or(is_bad))
                 .collect();
             for &column in &needy {
-                // A move without need ends, since its group is not coded meanwhile.
+                // Cancel the move of a column whose whole home is usable, since its group is not coded during a move.
                 if let Some(home) = columns.whole(column).filter(|home| !is_bad(home)) {
                     self.placed
                         .entry((name, group.scheme))

@@ -340,7 +340,7 @@ impl Balancer<'_> {
             .filter(|last| last.order.cause != MoveCause::Vacate);
         let helps = match need {
             Need::Rule => true,
-            // On a node with many equal VMs none is a tenth, so each counts that is not far below the average.
+            // Among many equal VMs none causes a tenth of the load, so a VM with at least half the average load counts too.
             Need::Cores => {
                 percent(demand, load) >= RELIEF_MIN || 2 * demand * source.vms.len() as u64 >= load
             }

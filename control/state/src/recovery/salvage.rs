@@ -266,7 +266,7 @@ impl State {
                 volume.note_loss(chunk);
             }
             let withheld = &mut Arc::make_mut(&mut volume.salvage).withheld;
-            // A copy of old data is no newer than that.
+            // If the chunk was already withheld, a copy made since then is no newer than the withheld data.
             let earlier = withheld.remove(&chunk).or(age);
             withheld.extend(age.zip(earlier).map(|(a, b)| {
                 (

@@ -1,4 +1,4 @@
-//! The rules for moving replicas to other disks: away from a disk that is being removed (`cluster::evacuate`), and
+//! The rules for moving replicas to other disks: away from a disk that is being removed (`planner::evacuate`), and
 //! between the other disks, so that they are equally full (`planner::balance`).
 //!
 //! An in-sync replica moves without a loss of redundancy: its chunk first gets one more replica, the successor. The

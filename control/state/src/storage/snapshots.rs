@@ -484,7 +484,7 @@ impl State {
             .past
             .at(origin.version)
             .ok_or_else(|| Refused::overtaken(&origin.volume))?;
-        // A temporary clone may be one deeper, so that the snapshots of every volume can be read.
+        // A temporary clone may exceed the depth limit by one, so that the snapshots of every volume can be read.
         if self.bases_of(base).count() >= BASES_MAX + usize::from(until.is_some()) {
             return Err(Refused::Conflict(format!(
                 "volume {} is a clone of clones, {BASES_MAX} deep: copy it with `unibody volume export` and `unibody volume create --from`, and clone the copy",

@@ -107,7 +107,7 @@ impl FromStr for Prefix {
             IpAddr::V4(own) => Ipv4Addr::from_bits(own.to_bits() & prefix.mask() as u32).into(),
             IpAddr::V6(own) => Ipv6Addr::from_bits(own.to_bits() & prefix.mask()).into(),
         };
-        // `ip address` shows one address so, and taking it for its whole subnet would allow too much.
+        // `ip address` prints a single address with its prefix length. Reading that as the whole subnet would allow too much.
         if first != prefix.first {
             let range = Prefix { first, ..prefix };
             return Err(format!(

@@ -65,7 +65,7 @@ impl State {
                 volumes,
             } => {
                 let vm = self.check_stopped(name)?;
-                // A job that has not seen an unfinished restore may leave out volumes which that has partly written.
+                // A job that has not seen an unfinished restore may leave out volumes which that restore has partly written.
                 let has_missed_one = vm.restoring.as_ref().is_some_and(|undo| undo != snapshot);
                 if has_missed_one || !volumes.iter().all(|volume| vm.spec.volumes.contains(volume)) {
                     return Err(Refused::overtaken(name));

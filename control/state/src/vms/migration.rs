@@ -374,7 +374,7 @@ impl State {
             if volume.owner != Some(last.from) || generations.get(name) != Some(&volume.generation) {
                 return Err(Refused::overtaken(name));
             }
-            // The target attaches the volume under one more.
+            // The switch takes one generation, and the target's attachment takes another.
             if volume.generation + 2 >= GENERATIONS_END {
                 return Err(Refused::Generations(name.clone()));
             }

@@ -239,7 +239,7 @@ impl Disks {
             return Step::Wait(self.slow_opening(now).filter(|_| !self.is_alone()));
         }
         if self.catching_up.is_restored && state.format < FORMAT {
-            // The leader, which is this node, is about to raise it. The updates need that.
+            // The updates need the newest format. The leader, which is this node, is about to raise the format.
             return Step::Wait(None);
         }
         let awaited = self.awaited(state);
@@ -468,7 +468,7 @@ format!("the node's directory was restored from a backup: {updated} volumes cont
         {
             return Err(NodeError::Wrong("it was used with a newer format of the control state: it is put into service once all nodes run this version".into()));
         }
-        // An empty disk of another state would refuse the owners of this one.
+        // An empty disk from another control state would refuse the volume owners of this state.
         let is_foreign = !state.disks.contains_key(&disk) && opened.contents.hold(state, state).is_some();
         if !is_foreign && self.is_ours(state, index, opened.uuid, &opened.chunks) {
             // Among several nodes, the state of this one may lag behind a disk that was moved here.

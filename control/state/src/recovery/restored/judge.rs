@@ -297,7 +297,7 @@ impl State {
                 let cannot_keep = is_kept && self.vm_using(name).is_some();
                 mismatch = cannot_keep.then_some(Mismatch::Deleted);
             } else {
-                // Their data must be an error, and never zeros.
+                // Reads of the missing columns must fail, and never return zeros.
                 let columns = &mut volume.columns;
                 columns.extend((columns.len()..backup.columns.len()).map(|_| Vec::new()));
                 columns.change(missing, |column, homes| {
