@@ -1,7 +1,7 @@
 //! Runs the seeds of a simulator on all cores. The tests of both simulators use this.
 //!
 //! `UNIBODY_SEEDS=5000` or `UNIBODY_SEEDS=1000..9000` selects other seeds than the default ones. `UNIBODY_SEED=7
-//! UNIBODY_TRACE=1` replays one seed and prints every event. See `docs/developing/testing.md`.
+//! UNIBODY_TRACE=1` replays one seed and prints every event. See `docs/developing/simulators.md`.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -10,11 +10,15 @@ use rayon::prelude::*;
 #[cfg(feature = "planted")]
 use unibody_dataplane::planted::{self, Bug};
 
+use crate::sim::common::pace::Pace;
 use crate::sim::common::profile::UPGRADED;
 use crate::sim::common::run::{Run, Stats, guarded};
 
 /// Default number of chunks of a large volume.
 const LARGE_CHUNKS: u32 = 200;
+
+/// So many seeds must reach all probes, even if the full range is larger.
+const PROBED: u64 = 1_000;
 
 /// A simulator and the module of its tests.
 #[derive(Debug)]
@@ -23,6 +27,15 @@ pub struct Simulator {
     pub test: &'static str,
     /// Runs a seed. If the second argument is true, it prints every event.
     pub run: fn(u64, bool) -> Run,
+}
+
+/// How many seeds a simulator runs.
+#[derive(Clone, Copy, Debug)]
+pub struct Seeds {
+    /// The number by default.
+    pub usual: u64,
+    /// The number with `UNIBODY_FULL`. So many seeds must reach all probes.
+    pub full: u64,
 }
 
 /// Calls `each` for all seeds, on all cores in parallel.
@@ -42,7 +55,7 @@ pub fn number(variable: &str) -> Option<u64> {
     )
 }
 
-/// Chooses between the usual amount of work, and that of `cargo xtask test --full`, which sets `UNIBODY_FULL`.
+/// Chooses between the usual amount of work, and the full one, which `UNIBODY_FULL` selects.
 pub fn amount<T>(usual: T, full: T) -> T {
     match std::env::var_os("UNIBODY_FULL") {
         None => usual,
@@ -76,19 +89,18 @@ impl Simulator {
         let error = run.verdict.as_ref().err()?;
         let error: String = error.chars().take(1_500).collect();
         Some(format!(
-            "seed {seed}: {error}\n  replay: UNIBODY_SEED={seed} UNIBODY_TRACE=1 cargo only {}::replay --no-capture",
+            "seed {seed}: {error}\n  replay: UNIBODY_SEED={seed} UNIBODY_TRACE=1 \
+             cargo only {}::replay --run-ignored only --no-capture",
             self.test
         ))
     }
 
-    /// Runs the seed in `UNIBODY_SEED`, if that is set.
+    /// Runs the seed in `UNIBODY_SEED`.
     ///
     /// # Panics
-    /// If the run finds a violation.
+    /// If that variable is not set, or the run finds a violation.
     pub fn replay(&self) {
-        let Some(seed) = number("UNIBODY_SEED") else {
-            return;
-        };
+        let seed = number("UNIBODY_SEED").expect("set UNIBODY_SEED to the seed that is to be replayed");
         let run = (self.run)(seed, std::env::var("UNIBODY_TRACE").is_ok());
         println!("{:#?}", run.stats);
         self.must_pass(seed, &run);
@@ -109,17 +121,19 @@ impl Simulator {
     /// seeds than by default, that is at most every tenth.
     ///
     /// # Panics
-    /// If a seed finds a violation or does not replay, or if 1,000 seeds or more never reach one of the rare events in `probes`.
-    pub fn all(&self, default: Range<u64>, twice: u64, probes: &[&str]) {
-        let seeds = selected_seeds().unwrap_or(default.clone());
-        let twice = match seeds.end - seeds.start > default.end - default.start {
+    /// If a seed finds a violation or does not replay, or if the full number of seeds or more never reach one of the rare
+    /// events in `probes`.
+    pub fn all(&self, counts: Seeds, twice: u64, probes: &[&str]) {
+        let default = amount(counts.usual, counts.full);
+        let seeds = selected_seeds().unwrap_or(0..default);
+        let twice = match seeds.end - seeds.start > default {
             true => twice.max(10),
             false => twice,
         };
         let totals = Mutex::new((Stats::default(), Vec::new()));
         for_each_seed(seeds.clone(), |n| {
             // A third of the runs each: the first disk formats, format 3, and stamps. Half of the last have used disks.
-            let seed = n + (n % 3 + n % 6 / 5) * UPGRADED;
+            let seed = Pace::draw(n).seed(n + (n % 3 + n % 6 / 5) * UPGRADED);
             let run = (self.run)(seed, false);
             let differs = n.is_multiple_of(twice) && run != (self.run)(seed, false);
             let (stats, failed) = &mut *totals
@@ -143,7 +157,7 @@ impl Simulator {
         }
         let names: Vec<u64> = failed.iter().map(|(seed, _)| *seed).collect();
         assert!(failed.is_empty(), "{} seeds failed: {names:?}", failed.len());
-        if seeds.end - seeds.start >= 1_000 {
+        if seeds.end - seeds.start >= counts.full.min(PROBED) {
             let missed: Vec<_> = probes.iter().filter(|probe| !stats.saw(probe)).collect();
             assert!(missed.is_empty(), "never reached: {missed:?}");
         }
@@ -159,7 +173,7 @@ impl Simulator {
         let chunks = chosen.map_or(LARGE_CHUNKS, |chunks| chunks as u32);
         let trace = std::env::var("UNIBODY_TRACE").is_ok();
         for_each_seed(chosen.and(selected_seeds()).unwrap_or(default), |seed| {
-            let run = guarded(move || run(seed, chunks, trace));
+            let run = guarded(move || run(Pace::draw(seed).seed(seed), chunks, trace));
             println!("seed {seed}: {} events", run.stats.events);
             if let Err(error) = run.verdict {
                 panic!(

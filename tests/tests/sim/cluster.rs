@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster with many seeds, and with the seeds that once found a bug.
 
-use unibody_tests::seeds::{Simulator, amount, for_each_seed};
+use unibody_tests::seeds::{Seeds, Simulator, amount, for_each_seed};
 use unibody_tests::sim::cluster::{self, Profile};
 use unibody_tests::sim::common::run::guarded;
 
@@ -71,7 +71,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
     ),
 ];
 
-/// Faults and rare events that the default run must reach.
+/// Faults and rare events that the full range must reach.
 const PROBES: &[&str] = &[
     "I/O error",
     "abandoned disk",
@@ -149,6 +149,7 @@ const PROBES: &[&str] = &[
     "proposed again",
     "read needs confirmation",
     "read repairs",
+    "regions due",
     "released",
     "replicas added",
     "replicas marked stale",
@@ -164,19 +165,27 @@ const PROBES: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }
 
 #[test]
 fn no_seed_finds_a_violation_and_seeds_replay() {
-    CLUSTER.all(amount(0..300, 0..5_000), 10, PROBES);
+    CLUSTER.all(
+        Seeds {
+            usual: 300,
+            full: 5_000,
+        },
+        10,
+        PROBES,
+    );
 }
 
 #[test]
 fn no_seed_finds_a_violation_with_a_large_volume() {
     CLUSTER.large(amount(0..4, 0..16), |seed, chunks, trace| {
-        let mut profile = Profile::draw(seed);
+        let mut profile = Profile::paced(seed, Profile::draw);
         profile.base = profile.base.with_chunks(chunks);
         cluster::run(profile, trace)
     });

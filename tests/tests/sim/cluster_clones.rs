@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster with several volumes and clones.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::cluster;
 
 const CLUSTER: Simulator = Simulator {
@@ -11,7 +11,7 @@ const CLUSTER: Simulator = Simulator {
 #[test]
 fn seeds() {
     CLUSTER.all(
-        amount(0..50, 0..200),
+        Seeds { usual: 50, full: 200 },
         20,
         &[
             "clone cloned",
@@ -23,6 +23,7 @@ fn seeds() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster with coded volumes.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::cluster;
 
 const CLUSTER: Simulator = Simulator {
@@ -11,7 +11,7 @@ const CLUSTER: Simulator = Simulator {
 #[test]
 fn seeds() {
     CLUSTER.all(
-        amount(0..64, 0..256),
+        Seeds { usual: 64, full: 256 },
         20,
         &[
             "blocks decoded",
@@ -59,6 +59,7 @@ fn the_read_of_an_outdated_column_is_found() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster with a guest that moves.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::cluster::{MoveBug, run_with_moves};
 
 const CLUSTER: Simulator = Simulator {
@@ -10,10 +10,18 @@ const CLUSTER: Simulator = Simulator {
 
 #[test]
 fn seeds() {
-    CLUSTER.all(amount(0..100, 0..300), 20, &["guest moved", "switch refused"]);
+    CLUSTER.all(
+        Seeds {
+            usual: 100,
+            full: 300,
+        },
+        20,
+        &["guest moved", "switch refused"],
+    );
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster that loses its directories, and is rescued.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::cluster;
 
 const CLUSTER: Simulator = Simulator {
@@ -11,13 +11,14 @@ const CLUSTER: Simulator = Simulator {
 #[test]
 fn seeds() {
     CLUSTER.all(
-        amount(0..32, 0..128),
+        Seeds { usual: 32, full: 128 },
         20,
         &["rescued", "rescued from a ledger that lags"],
     );
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of a cluster whose owners take snapshots.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::cluster;
 
 const CLUSTER: Simulator = Simulator {
@@ -11,7 +11,10 @@ const CLUSTER: Simulator = Simulator {
 #[test]
 fn seeds() {
     CLUSTER.all(
-        amount(0..100, 0..400),
+        Seeds {
+            usual: 100,
+            full: 400,
+        },
         20,
         &[
             "cut refused",
@@ -51,6 +54,7 @@ fn regressions() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
 }

@@ -1,4 +1,4 @@
-//! Runs the simulators and the models. `docs/developing/testing.md` says how to run other seeds.
+//! Runs the simulators and the models. `docs/developing/simulators.md` says how to run other seeds.
 
 mod cluster;
 mod cluster_clones;

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use unibody_dataplane::store::Position;
-use unibody_tests::seeds::{Simulator, amount, for_each_seed, number};
+use unibody_tests::seeds::{Seeds, Simulator, amount, for_each_seed, number};
+use unibody_tests::sim::common::pace::Pace;
 use unibody_tests::sim::common::run::guarded;
 use unibody_tests::sim::node::{self, script::Crash};
 use unibody_tests::sim::node::{Profile, script};
@@ -91,7 +92,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
     ),
 ];
 
-/// Faults and rare events that the default run must reach.
+/// Faults and rare events that the full range must reach.
 const PROBES: &[&str] = &[
     "I/O error",
     "abandoned disk",
@@ -132,6 +133,7 @@ const PROBES: &[&str] = &[
     "operations timed out",
     "power lost",
     "read repairs",
+    "regions due",
     "record pages loaded",
     "regions in doubt",
     "replicas moved",
@@ -144,19 +146,27 @@ const PROBES: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     NODE.replay();
 }
 
 #[test]
 fn no_seed_finds_a_violation_and_seeds_replay() {
-    NODE.all(amount(0..300, 0..2_000), amount(10, 1), PROBES);
+    NODE.all(
+        Seeds {
+            usual: 300,
+            full: 2_000,
+        },
+        amount(10, 1),
+        PROBES,
+    );
 }
 
 #[test]
 fn no_seed_finds_a_violation_with_a_large_volume() {
     NODE.large(amount(0..4, 0..16), |seed, chunks, trace| {
-        node::run(Profile::draw(seed).with_chunks(chunks), trace)
+        node::run(Profile::paced(seed, Profile::draw).with_chunks(chunks), trace)
     });
 }
 
@@ -237,7 +247,7 @@ fn a_crash_after_any_device_write_of_a_script_does_no_harm() {
     // Each draw runs every script with a crash at every crash point.
     let draws = number("UNIBODY_DRAWS").unwrap_or(amount(4, 16));
     for_each_seed(0..scripts * draws, |n| {
-        let (seed, n) = (n / scripts, n % scripts);
+        let (seed, n) = (Pace::draw(n).seed(n / scripts), n % scripts);
         let (name, script) = script::SCRIPTS[n as usize];
         let all = script::exhaust(script, seed);
         assert!(

@@ -1,6 +1,7 @@
 //! Runs the simulator of one node with coded volumes.
 
-use unibody_tests::seeds::{Simulator, amount, for_each_seed};
+use unibody_tests::seeds::{Seeds, Simulator, amount, for_each_seed};
+use unibody_tests::sim::common::pace::Pace;
 use unibody_tests::sim::common::profile::STAMPED;
 use unibody_tests::sim::node;
 use unibody_tests::sim::node::script;
@@ -13,7 +14,7 @@ const NODE: Simulator = Simulator {
 #[test]
 fn seeds() {
     NODE.all(
-        amount(0..64, 0..256),
+        Seeds { usual: 64, full: 256 },
         20,
         &[
             "blocks decoded",
@@ -54,6 +55,7 @@ fn the_read_of_an_outdated_column_is_found() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     NODE.replay();
 }
@@ -83,7 +85,7 @@ fn a_crash_at_any_write_of_the_coding_loses_nothing() {
     let scripts = script::CODED.len() as u64;
     for_each_seed(0..2 * scripts * amount(1, 4), |n| {
         let (name, steps) = script::CODED[(n % scripts) as usize];
-        let draw = n / scripts / 2 + n / scripts % 2 * STAMPED;
+        let draw = Pace::draw(n).seed(n / scripts / 2 + n / scripts % 2 * STAMPED);
         let all = script::exhaust(steps, draw);
         assert!(
             all.failed.is_none() && all.runs > 100,

@@ -1,6 +1,6 @@
 //! Runs the simulator of one node with many discards in a coded clone.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node;
 
 const CLONES: Simulator = Simulator {
@@ -15,7 +15,7 @@ const TRIMS: &[&str] = &[
 
 #[test]
 fn seeds() {
-    CLONES.all(amount(0..32, 0..128), 20, TRIMS);
+    CLONES.all(Seeds { usual: 32, full: 128 }, 20, TRIMS);
 }
 
 #[test]
@@ -33,6 +33,7 @@ fn regressions() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLONES.replay();
 }

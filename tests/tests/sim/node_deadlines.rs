@@ -1,14 +1,18 @@
-//! Runs the simulator of a node with deadlines for the background work.
+//! Runs the simulator of a node with short deadlines for the background work, and grants that end at once.
 
 use unibody_dataplane::mirror::OpKind::{Discard, Write};
-use unibody_tests::seeds::{Simulator, amount};
-use unibody_tests::sim::common::profile::WITH_DEADLINES;
+use unibody_tests::seeds::{Seeds, Simulator};
+use unibody_tests::sim::common::pace::Pace;
 use unibody_tests::sim::meter::{Kind, Load, Meter};
 use unibody_tests::sim::node;
+
+/// Seeds from this one on have the newest formats, and no other test runs them.
+const FIRST: u64 = 1_000_000_000;
 
 const DEADLINES: Simulator = Simulator {
     test: "node_deadlines",
     run: |seed, traces| {
+        let (seed, _) = Pace::split(seed);
         // Profiles and paces follow from the seed modulo 2, 3 and 5, so each of seven kinds meets all of them.
         let run = match seed % 7 {
             0 => node::run_seed,
@@ -18,14 +22,14 @@ const DEADLINES: Simulator = Simulator {
             4 => node::run_coded_with_discards,
             _ => node::run_full,
         };
-        run(WITH_DEADLINES + seed, traces)
+        run(Pace::Late.seed(FIRST + seed), traces)
     },
 };
 
 #[test]
 fn seeds() {
     DEADLINES.all(
-        amount(0..42, 0..210),
+        Seeds { usual: 42, full: 210 },
         20,
         &[
             "all snapshots swept",
@@ -60,6 +64,7 @@ fn regressions() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     DEADLINES.replay();
 }

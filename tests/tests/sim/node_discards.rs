@@ -1,6 +1,6 @@
 //! Runs the simulator of a node with snapshots and many discards.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node;
 
 const DISCARDS: Simulator = Simulator {
@@ -10,10 +10,11 @@ const DISCARDS: Simulator = Simulator {
 
 #[test]
 fn seeds() {
-    DISCARDS.all(amount(0..50, 0..200), 20, &["all snapshots swept"]);
+    DISCARDS.all(Seeds { usual: 50, full: 200 }, 20, &["all snapshots swept"]);
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     DISCARDS.replay();
 }

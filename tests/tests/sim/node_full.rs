@@ -1,6 +1,6 @@
 //! Runs the seeds of one node whose disks fill up, and a sweep that is interrupted.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node::{self, script};
 
 const NODE: Simulator = Simulator {
@@ -11,13 +11,14 @@ const NODE: Simulator = Simulator {
 #[test]
 fn seeds() {
     NODE.all(
-        amount(0..24, 0..200),
+        Seeds { usual: 24, full: 200 },
         20,
         &["full disks emptied", "operations out of space", "extents shed"],
     );
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     NODE.replay();
 }

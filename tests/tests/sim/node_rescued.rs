@@ -1,6 +1,6 @@
 //! Runs the simulator of one node that loses its directory, and is rescued.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node;
 
 const NODE: Simulator = Simulator {
@@ -10,10 +10,11 @@ const NODE: Simulator = Simulator {
 
 #[test]
 fn seeds() {
-    NODE.all(amount(0..32, 0..128), 20, &["state restored"]);
+    NODE.all(Seeds { usual: 32, full: 128 }, 20, &["state restored"]);
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     NODE.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of one node with control states that are restored from backups.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node;
 
 const NODE: Simulator = Simulator {
@@ -11,7 +11,7 @@ const NODE: Simulator = Simulator {
 #[test]
 fn seeds() {
     NODE.all(
-        amount(0..64, 0..256),
+        Seeds { usual: 64, full: 256 },
         20,
         &[
             "held back for columns",
@@ -22,6 +22,7 @@ fn seeds() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     NODE.replay();
 }

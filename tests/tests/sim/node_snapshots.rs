@@ -1,6 +1,6 @@
 //! Runs the simulator of a node with snapshots, restores and clones.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 use unibody_tests::sim::node;
 
 const SNAPSHOTS: Simulator = Simulator {
@@ -28,7 +28,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
     ),
 ];
 
-/// Rare events that the default run must reach.
+/// Rare events that the full range must reach.
 const PROBES: &[&str] = &[
     "all snapshots swept",
     "base kept",
@@ -47,7 +47,14 @@ const PROBES: &[&str] = &[
 
 #[test]
 fn seeds() {
-    SNAPSHOTS.all(amount(0..100, 0..400), 20, PROBES);
+    SNAPSHOTS.all(
+        Seeds {
+            usual: 100,
+            full: 400,
+        },
+        20,
+        PROBES,
+    );
 }
 
 #[test]
@@ -56,6 +63,7 @@ fn regressions() {
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     SNAPSHOTS.replay();
 }

@@ -1,6 +1,6 @@
 //! Runs the simulator of salvage.
 
-use unibody_tests::seeds::{Simulator, amount};
+use unibody_tests::seeds::{Seeds, Simulator};
 
 const SALVAGE: Simulator = Simulator {
     test: "salvage",
@@ -16,10 +16,18 @@ fn seeds() {
         "block went back",
         "block lost",
     ];
-    SALVAGE.all(amount(0..150, 0..1_000), 20, &probes);
+    SALVAGE.all(
+        Seeds {
+            usual: 150,
+            full: 1_000,
+        },
+        20,
+        &probes,
+    );
 }
 
 #[test]
+#[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     SALVAGE.replay();
 }

@@ -73,7 +73,7 @@ impl Cluster {
                 self.mirror(id, |mirror, out| mirror.reconfigured(config, out))?;
             }
             self.follow_bases(id, &volume)?;
-            return self.mirror(id, |mirror, out| mirror.tick(now_ms, out));
+            return self.tick_owner(id, now_ms);
         }
         if self.seats[seat]
             .attaching
@@ -129,6 +129,18 @@ impl Cluster {
         }
     }
 
+    fn tick_owner(&mut self, id: u64, now_ms: u64) -> Checked {
+        let (grant, mut was_due) = (self.profile.base.pace.grant(&mut self.random), false);
+        self.mirror(id, |mirror, out| {
+            mirror.tick(now_ms, out);
+            was_due = grant.give(mirror, out);
+        })?;
+        if was_due {
+            self.count("regions due");
+        }
+        Ok(())
+    }
+
     fn start_owner(&mut self, seat: usize, config: VolumeConfig) -> Checked {
         let (node, tenant) = (self.seats[seat].node, self.seats[seat].tenant);
         let base = self.profile.base;
@@ -139,7 +151,7 @@ impl Cluster {
             unstable_bytes: 1 << 20,
             io_timeout_ms: base.io_timeout_ms,
             scrub_ms: base.scrub_ms,
-            deadline_ms: 0,
+            deadline_ms: base.pace.deadline_ms(),
             compare_ms: base.compare_ms,
             prepare: base.prepare(),
             versions: base.versions(),

@@ -313,19 +313,20 @@ fn finish(mut cluster: Cluster) -> Run {
 
 /// Runs a seed. A panic in the code under test counts as a violation.
 pub fn run_seed(seed: u64, trace: bool) -> Run {
-    guarded(move || run(Profile::draw(seed), trace))
+    guarded(move || run(Profile::paced(seed, Profile::draw), trace))
 }
 
 /// Runs a seed in which owners take snapshots.
 pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
-    guarded(move || finish(with_snapshots(snapshots::profile(seed, 1), trace)))
+    let profile = Profile::paced(seed, |seed| snapshots::profile(seed, 1));
+    guarded(move || finish(with_snapshots(profile, trace)))
 }
 
 /// Runs a seed with up to three volumes, each with its own guest: snapshots are cloned, and in every other seed there are two
 /// volumes from the start.
 pub fn run_with_clones(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let mut cluster = with_snapshots(snapshots::profile(seed, 3), trace);
+        let mut cluster = with_snapshots(Profile::paced(seed, |seed| snapshots::profile(seed, 3)), trace);
         if cluster.random.one_in(2) {
             cluster.create_volume("w");
         }
@@ -336,11 +337,10 @@ pub fn run_with_clones(seed: u64, trace: bool) -> Run {
 /// Runs a seed in which the guest moves. Every other one also has snapshots.
 pub fn run_with_moves(seed: u64, bug: Option<MoveBug>, trace: bool) -> Run {
     guarded(move || {
-        let profile = if seed.is_multiple_of(2) {
-            Profile::draw(seed)
-        } else {
-            snapshots::profile(seed, 1)
-        };
+        let profile = Profile::paced(seed, |seed| match seed % 2 {
+            0 => Profile::draw(seed),
+            _ => snapshots::profile(seed, 1),
+        });
         let mut cluster = Cluster::new(profile, trace);
         cluster.create_vm(bug);
         finish(cluster)
@@ -350,13 +350,14 @@ pub fn run_with_moves(seed: u64, bug: Option<MoveBug>, trace: bool) -> Run {
 /// Runs a seed with coded volumes. Every other one also has snapshots and clones.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let seed = super::common::profile::upgraded(seed);
-        let drawn = if seed / 16 % 2 == 1 {
-            snapshots::profile(seed, 3)
-        } else {
-            Profile::draw(seed)
-        };
-        let mut cluster = with_snapshots(drawn.coded(), trace);
+        let profile = Profile::paced(seed, |seed| {
+            let seed = super::common::profile::upgraded(seed);
+            match seed / 16 % 2 {
+                0 => Profile::draw(seed).coded(),
+                _ => snapshots::profile(seed, 3).coded(),
+            }
+        });
+        let mut cluster = with_snapshots(profile, trace);
         cluster.code_new_volume(world::NAME);
         finish(cluster)
     })
@@ -365,7 +366,7 @@ pub fn run_coded(seed: u64, trace: bool) -> Run {
 /// Runs a seed with snapshots and clones in which all nodes lose their directories.
 pub fn run_rescued(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let mut cluster = with_snapshots(rescue::profile(seed), trace);
+        let mut cluster = with_snapshots(Profile::paced(seed, rescue::profile), trace);
         cluster.ledgers = Some(Default::default());
         finish(cluster)
     })

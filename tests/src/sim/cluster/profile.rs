@@ -1,5 +1,6 @@
 //! The parameters of a run that a seed draws: the cluster, the load and the faults.
 
+use crate::sim::common::pace::Pace;
 use crate::sim::common::profile::{Damage, Profile as Base};
 use crate::sim::common::random::Random;
 
@@ -75,6 +76,14 @@ const KINDS: u64 = 16;
 const OLDER: [u64; 4] = [6, 24, 40, 54];
 
 impl Profile {
+    /// The profile that `draw` makes of a seed, at the seed's pace.
+    pub fn paced(seed: u64, draw: impl FnOnce(u64) -> Self) -> Self {
+        let (seed, pace) = Pace::split(seed);
+        let mut profile = draw(seed);
+        profile.base.pace = pace;
+        profile
+    }
+
     /// The profile of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut r = Random::new(seed ^ 0x636c_7573_7465_7221);

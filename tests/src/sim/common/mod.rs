@@ -1,7 +1,7 @@
 //! What both simulators use.
 //!
 //! * `random`: random numbers. `profile`: the parameters that a seed draws. `run`, `trace`: the result of a run.
-//! * `events`: virtual time. `disk`, `blocks`: virtual disks.
+//! * `events`: virtual time. `disk`, `blocks`: virtual disks. `pace`: what moves background work.
 //! * `load`, `op`, `content`, `buffer`, `direct`: what guests do. `equal`: the checks of disks at the end. `coded`: coded volumes.
 
 mod blocks;
@@ -15,6 +15,7 @@ pub(crate) mod equal;
 pub(crate) mod events;
 pub(crate) mod load;
 pub(crate) mod op;
+pub mod pace;
 pub mod profile;
 pub mod random;
 pub mod run;

@@ -7,6 +7,7 @@ use unibody_dataplane::mirror::Limits;
 
 use super::content::Content;
 use super::disk::{Area, Mishap};
+use super::pace::Pace;
 use super::random::Random;
 
 /// Seeds from this one on use disk format 3.
@@ -19,9 +20,6 @@ pub const STAMPED: u64 = 2 * UPGRADED;
 pub(crate) fn upgraded(seed: u64) -> u64 {
     seed.max(seed % UPGRADED + UPGRADED)
 }
-
-/// From this seed on, background work has deadlines in the simulator of a node.
-pub const WITH_DEADLINES: u64 = 1_000 * UPGRADED;
 
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +40,10 @@ pub enum Damage {
 /// names another unit. Zero means never.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
-    /// The seed.
+    /// The seed, without its pace.
     pub seed: u64,
+    /// What moves the background work.
+    pub pace: Pace,
     /// Number of disks.
     pub disks: u64,
     /// Size of each disk, bytes.
@@ -159,9 +159,10 @@ impl Profile {
         }
     }
 
-    /// The deadline of background work. Zero: none.
-    pub fn deadline_ms(&self) -> u64 {
-        if self.seed >= WITH_DEADLINES { 2_000 } else { 0 }
+    /// The profile that `draw` makes of a seed, at the seed's pace.
+    pub fn paced(seed: u64, draw: impl FnOnce(u64) -> Self) -> Self {
+        let (seed, pace) = Pace::split(seed);
+        Profile { pace, ..draw(seed) }
     }
 
     /// Two copies, and a few kinds of faults that follow each other closely. Other profiles rarely draw that.
@@ -241,6 +242,7 @@ impl Profile {
         let full = !calm && r.one_in(8);
         Profile {
             seed,
+            pace: Pace::Usual,
             disks,
             disk_bytes: if full {
                 5 << 20

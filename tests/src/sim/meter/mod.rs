@@ -25,6 +25,7 @@ use unibody_dataplane::placement::Placement;
 use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::{self, FormatOptions, OpenOptions, Store, Tag};
 
+use crate::sim::common::pace::Pace;
 use crate::sim::common::random::Random;
 
 const DISK: DiskUuid = DiskUuid(1);
@@ -357,6 +358,8 @@ impl Meter {
                         self.mirror.take_spent();
                         self.mirror.allow(allowance, &mut self.of_mirror);
                     }
+                    let grant = Pace::Usual.grant(&mut self.random);
+                    grant.give(&mut self.mirror, &mut self.of_mirror);
                     (0..=self.others.len())
                         .for_each(|n| self.on_store(n, |store, out| store.tick(now / 1000, out)));
                     self.at(now + TICK_US, Event::Tick);

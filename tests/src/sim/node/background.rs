@@ -1,11 +1,12 @@
 //! Does what a reactor and a drill do to a mirror's background work: in some runs rebuilds get a small, changing allowance, and
 //! the replicas are hashed or verified all the time.
 
-use unibody_dataplane::mirror::{Allowance, Backlog, Correction, Divergence, Mirror, VolumeDisk};
+use unibody_dataplane::mirror::{Allowance, Correction, Divergence, Mirror, VolumeDisk};
 
 use super::World;
 use crate::sim::common::content::SECTORS;
 use crate::sim::common::events::Timeline;
+use crate::sim::common::pace::Pace;
 use crate::sim::common::profile::Damage;
 use crate::sim::common::run::Checked;
 
@@ -17,24 +18,32 @@ impl World {
         self.profile.seed % 8 == 5 && self.profile.rows == 1
     }
 
-    /// Gives the mirror its allowance until the next tick.
+    /// Gives the mirror its grant, if it is awake after its tick.
+    pub(super) fn grant(&mut self) -> Checked {
+        let pace = match self.profile.pace {
+            Pace::Late => return Ok(()),
+            // These runs have an allowance of their own.
+            _ if self.is_paced() => Pace::Usual,
+            pace => pace,
+        };
+        if self.rests.is_some() {
+            return Ok(());
+        }
+        let (grant, mut was_due) = (pace.grant(&mut self.random), false);
+        self.mirror(|mirror, out| was_due = grant.give(mirror, out))?;
+        if was_due {
+            self.count("regions due");
+        }
+        Ok(())
+    }
+
+    /// Gives the mirror what it gets before its tick: a late grant, or a small allowance.
     pub(super) fn pace(&mut self) -> Checked {
-        if self.profile.deadline_ms() > 0 {
+        if self.profile.pace == Pace::Late {
             // In every other run, only the deadlines move the work.
-            let (tasks, is_starved) = (self.random.below(5) as u16, self.profile.seed.is_multiple_of(2));
-            self.mirror(|mirror, out| {
-                if is_starved {
-                    let has_no_deadline = mirror.backlog() == Some(Backlog::UrgentSweep);
-                    mirror.allow(
-                        Allowance {
-                            tasks: has_no_deadline.into(),
-                            bytes: u64::MAX,
-                        },
-                        out,
-                    );
-                }
-                mirror.catch_up(tasks, out);
-            })?;
+            let pace = [Pace::Starved, Pace::Late][self.profile.seed as usize % 2];
+            let grant = pace.grant(&mut self.random);
+            self.mirror(|mirror, out| grant.give_late(mirror, out))?;
         }
         if !self.is_paced() {
             return Ok(());

@@ -38,6 +38,7 @@ use crate::checker::Checker;
 use crate::sim::common::disk::{Image, VirtualDisk};
 use crate::sim::common::events::Events;
 use crate::sim::common::load::Load;
+use crate::sim::common::profile::upgraded;
 use crate::sim::common::random::Random;
 use crate::sim::common::run::{Run, Stats, guarded};
 
@@ -158,14 +159,14 @@ fn run_with(profile: Profile, prepare: fn(&mut World), trace: bool) -> Run {
 
 /// Runs a seed. A panic in the code under test counts as a violation.
 pub fn run_seed(seed: u64, trace: bool) -> Run {
-    guarded(move || run(Profile::draw(seed), trace))
+    guarded(move || run(Profile::paced(seed, Profile::draw), trace))
 }
 
 /// Runs a seed in which the control state is restored from backups.
 pub fn run_restored(seed: u64, trace: bool) -> Run {
     guarded(move || {
         run_with(
-            restored::profile(seed),
+            Profile::paced(seed, restored::profile),
             |world| world.backups = Some(Default::default()),
             trace,
         )
@@ -176,7 +177,7 @@ pub fn run_restored(seed: u64, trace: bool) -> Run {
 pub fn run_rescued(seed: u64, trace: bool) -> Run {
     guarded(move || {
         run_with(
-            restored::profile(seed),
+            Profile::paced(seed, restored::profile),
             |world| world.backups = Some(restored::Backups::as_ledgers()),
             trace,
         )
@@ -185,21 +186,22 @@ pub fn run_rescued(seed: u64, trace: bool) -> Run {
 
 /// Runs a seed with snapshots, restores and clones.
 pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
-    guarded(move || run(snapshots::profile(seed), trace))
+    guarded(move || run(Profile::paced(seed, snapshots::profile), trace))
 }
 
 /// The same with many discards, whose records stay for a while, as in the product.
 pub fn run_with_discards(seed: u64, trace: bool) -> Run {
-    run_discarding(snapshots::profile(seed), trace)
+    run_discarding(Profile::paced(seed, snapshots::profile), trace)
 }
 
 /// The same with coded volumes.
 pub fn run_coded_with_discards(seed: u64, trace: bool) -> Run {
-    let mut profiles = (super::common::profile::upgraded(seed)..)
-        .step_by(17)
-        .map(coded::profile);
-    let profile = profiles.find(|profile| profile.snapshots != 0);
-    run_discarding(profile.expect("some profiles should have snapshots"), trace)
+    let profile = Profile::paced(seed, |seed| {
+        let mut profiles = (upgraded(seed)..).step_by(17).map(coded::profile);
+        let profile = profiles.find(|profile| profile.snapshots != 0);
+        profile.expect("some profiles should have snapshots")
+    });
+    run_discarding(profile, trace)
 }
 
 fn run_discarding(mut profile: Profile, trace: bool) -> Run {
@@ -210,16 +212,16 @@ fn run_discarding(mut profile: Profile, trace: bool) -> Run {
 
 /// Runs a seed with coded volumes. Their disks always have the newest format.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
-    guarded(move || run(coded::profile(super::common::profile::upgraded(seed)), trace))
+    guarded(move || run(Profile::paced(seed, |seed| coded::profile(upgraded(seed))), trace))
 }
 
 /// The same with many discards in a clone of the first snapshot, which has little data.
 pub fn run_coded_clone(seed: u64, trace: bool) -> Run {
-    let profile = coded::profile_of_clone(seed);
+    let profile = Profile::paced(seed, coded::profile_of_clone);
     guarded(move || run_with(profile, |world| world.snapshots.clones_early = true, trace))
 }
 
 /// Runs a seed with disks that are too small: mostly with a code, else with snapshots or plain.
 pub fn run_full(seed: u64, trace: bool) -> Run {
-    guarded(move || run(full::profile(seed), trace))
+    guarded(move || run(Profile::paced(seed, full::profile), trace))
 }

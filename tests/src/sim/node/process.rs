@@ -58,7 +58,7 @@ impl World {
             sync: 2,
             unstable_bytes: 1 << 20,
             scrub_ms: self.profile.scrub_ms,
-            deadline_ms: self.profile.deadline_ms(),
+            deadline_ms: self.profile.pace.deadline_ms(),
             compare_ms: self.profile.compare_ms,
             io_timeout_ms: self.profile.io_timeout_ms,
             prepare: self.profile.prepare(),

@@ -103,7 +103,7 @@ fn profile(script: &[Step], seed: u64) -> Profile {
 pub fn play(script: &[Step], seed: u64, crash: Option<Crash>, trace: bool) -> (Run, u64) {
     let mut points = 0;
     let run = guarded(std::panic::AssertUnwindSafe(|| {
-        let mut world = World::new(profile(script, seed), trace);
+        let mut world = World::new(Profile::paced(seed, |seed| profile(script, seed)), trace);
         world.crash = crash;
         let verdict = world.run_script(script);
         points = world.points;

@@ -336,7 +336,7 @@ impl World {
             let rests = self.mirror.as_ref().and_then(Mirror::rests_until);
             self.rests = rests.filter(|&until| now_ms < until);
         }
-        Ok(())
+        self.grant()
     }
 
     // ---- stores ----------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ use unibody_state::{Applied, Command, Disk, FORMAT, NodeId, State};
 use crate::sim::common::buffer::Buffer;
 use crate::sim::common::disk::VirtualDisk;
 use crate::sim::common::op;
+use crate::sim::common::pace::Pace;
 use crate::sim::common::random::Random;
 use crate::sim::common::run::{Stats, note};
 
@@ -50,6 +51,7 @@ pub(super) struct Rig {
     pub(super) hidden: BTreeSet<Disk>,
     pub(super) buffer: Buffer,
     pub(super) now: u64,
+    pace: Pace,
     drives: Vec<Drive>,
     owners: Vec<Owner>,
     flying: Vec<(usize, u64)>,
@@ -59,7 +61,9 @@ pub(super) struct Rig {
 
 impl Rig {
     pub(super) fn new(seed: u64, drives: usize, trace: bool) -> Self {
+        let (seed, pace) = Pace::split(seed);
         let mut rig = Rig {
+            pace,
             random: Random::new(seed),
             state: State::default(),
             stats: Stats::default(),
@@ -188,7 +192,7 @@ impl Rig {
                 let limits = Limits {
                     cold_ms: 200,
                     ripen_ms: 200,
-                    deadline_ms: 0,
+                    deadline_ms: self.pace.deadline_ms(),
                     compare_ms: 6 * 3_600_000,
                     ..Limits::default()
                 };
@@ -335,8 +339,11 @@ impl Rig {
         if self.flying.is_empty() || self.stats.events.is_multiple_of(1_000) {
             self.now += TICK_MS;
             let now = self.now;
-            self.owners()
-                .for_each(|owner| owner.mirror.tick(now, &mut owner.out));
+            let grant = self.pace.grant(&mut self.random);
+            for Owner { mirror, out, .. } in self.owners() {
+                mirror.tick(now, out);
+                grant.give(mirror, out);
+            }
             for Drive { store, out, .. } in &mut self.drives {
                 store.iter_mut().for_each(|store| store.tick(now, out));
             }

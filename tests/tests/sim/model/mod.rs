@@ -16,7 +16,7 @@
 //! `sometimes`) that its bounds allow, and the checker must find each planted bug.
 //!
 //! The model describes the protocol, not the code. The simulators (`tests/src/sim/cluster`) check that the code follows it. Each
-//! module and `docs/developing/testing.md` say what is left out.
+//! module and `docs/developing/simulators.md` say what is left out.
 
 mod action;
 mod bug;

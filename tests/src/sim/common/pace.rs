@@ -1,0 +1,104 @@
+//! Does for a mirror's background work what a reactor does after each tick: it gives an allowance, and tasks for due regions.
+
+use unibody_dataplane::mirror::{Allowance, Backlog, Effect, Limits, Mirror};
+
+use super::random::Random;
+
+/// A seed divided by this number is its [`Pace`]. The remainder draws everything else.
+const PACED: u64 = 10_000_000_000;
+/// A deadline that passes many times in a run.
+const SHORT_MS: u64 = 2_000;
+/// Most tasks that a grant has for due regions.
+const TASKS: u16 = 4;
+
+/// What moves the background work of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// The deadline is that of production. The allowance does most work before it is due.
+    Usual,
+    /// The deadline is short, and the allowance comes and goes.
+    Hurried,
+    /// The deadline is short, and only work without a deadline gets an allowance.
+    Starved,
+    /// The deadline is short, and each grant comes just before the tick that ends it. Only the simulator of a node does this.
+    Late,
+}
+
+/// What a mirror gets until its next tick.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Grant {
+    /// The tasks of the allowance, if that changes.
+    allowed: Option<u16>,
+    /// The tasks for due regions.
+    tasks: u16,
+}
+
+impl Pace {
+    /// The paces that every simulator has.
+    pub const COMMON: [Pace; 3] = [Pace::Usual, Pace::Hurried, Pace::Starved];
+
+    /// The pace of the `n`th run of a range. It is drawn, because the remainders of `n` already choose formats and faults.
+    pub fn draw(n: u64) -> Pace {
+        Random::new(n ^ 0x7061_6365_2121_2121).pick(&[Pace::Usual, Pace::Usual, Pace::Hurried, Pace::Starved])
+    }
+
+    /// The same seed with this pace.
+    pub fn seed(self, seed: u64) -> u64 {
+        self as u64 * PACED + seed % PACED
+    }
+
+    /// A seed without its pace, and the pace.
+    pub fn split(seed: u64) -> (u64, Pace) {
+        let pace = Pace::COMMON.get((seed / PACED) as usize);
+        (seed % PACED, pace.copied().unwrap_or(Pace::Late))
+    }
+
+    pub(crate) fn deadline_ms(self) -> u64 {
+        match self {
+            Pace::Usual => Limits::default().deadline_ms,
+            _ => SHORT_MS,
+        }
+    }
+
+    /// Draws a grant. Other volumes of a busy reactor may have taken all tasks.
+    pub(crate) fn grant(self, random: &mut Random) -> Grant {
+        let allowed = match self {
+            Pace::Usual | Pace::Late => None,
+            Pace::Hurried => Some(random.pick(&[0, 0, 1, 2])),
+            Pace::Starved => Some(0),
+        };
+        Grant {
+            allowed,
+            tasks: match self {
+                Pace::Usual => TASKS,
+                _ => random.range(0, TASKS.into()) as u16,
+            },
+        }
+    }
+}
+
+impl Grant {
+    /// Gives the grant as a reactor does: the tasks only if regions are due. Returns whether they were given.
+    pub(crate) fn give(self, mirror: &mut Mirror, out: &mut Vec<Effect>) -> bool {
+        self.allow(mirror, out);
+        let is_given = self.tasks > 0 && mirror.has_due_regions();
+        if is_given {
+            mirror.catch_up(self.tasks, out);
+        }
+        is_given
+    }
+
+    /// Gives the tasks in any case, since merges that become needed keep one beyond the next tick.
+    pub(crate) fn give_late(self, mirror: &mut Mirror, out: &mut Vec<Effect>) {
+        self.allow(mirror, out);
+        mirror.catch_up(self.tasks, out);
+    }
+
+    fn allow(self, mirror: &mut Mirror, out: &mut Vec<Effect>) {
+        if let Some(tasks) = self.allowed {
+            let has_no_deadline = mirror.backlog() == Some(Backlog::UrgentSweep);
+            let (tasks, bytes) = (tasks.max(has_no_deadline.into()), u64::MAX);
+            mirror.allow(Allowance { tasks, bytes }, out);
+        }
+    }
+}
