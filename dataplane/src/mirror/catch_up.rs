@@ -10,10 +10,6 @@ use super::{Backlog, Chore, Effect, Mirror, Phase};
 const KEPT_MS: u64 = 1_000;
 
 impl Mirror {
-    pub(super) fn has_deadlines(&self) -> bool {
-        self.limits.deadline_ms > 0
-    }
-
     fn is_rebuilding(&self) -> bool {
         self.backlog().is_some_and(Backlog::is_rebuild)
     }
@@ -26,7 +22,7 @@ impl Mirror {
     pub(super) fn tick_deadlines(&mut self) {
         let keeps_task = self.needs_merges() && self.now < self.granted_at + KEPT_MS;
         self.due_tasks = self.due_tasks.min(keeps_task.into());
-        if !self.has_deadlines() || self.phase != Phase::Serving {
+        if self.phase != Phase::Serving {
             return;
         }
         let is_rebuilding = self.is_rebuilding();

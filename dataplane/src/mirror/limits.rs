@@ -30,7 +30,7 @@ pub struct Limits {
     pub unstable_bytes: u64,
     /// Each region is verified once in this time, see `scrub`; zero: never.
     pub scrub_ms: u64,
-    /// Rebuilds, merges and coding have this long, and the driver calls [`Mirror::catch_up`]. Zero: no deadlines.
+    /// Rebuilds, merges and coding have this long, and the driver calls [`Mirror::catch_up`].
     pub deadline_ms: u64,
     /// Each owner compares the regions that are not in doubt once, spread over this time; zero: at once.
     pub compare_ms: u64,

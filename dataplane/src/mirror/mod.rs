@@ -284,7 +284,7 @@ impl Mirror {
             view: View::All,
             bases: Vec::new(),
             base_holes: base_holes::BaseHoles::default(),
-            sweeps: SweepQueue::new(limits.deadline_ms > 0),
+            sweeps: SweepQueue::default(),
             young_zeros: young_zeros::YoungZeros::default(),
             crowded: Vec::new(),
             crowded_until: 0,
@@ -409,7 +409,7 @@ impl Mirror {
         self.unload_some();
         self.pace_compares();
         self.tick_deadlines();
-        self.scrub();
+        self.begin_scrub();
         self.pump(out);
     }
 

@@ -4,8 +4,7 @@
 //! Regions are verified evenly over [`Limits::scrub_ms`]: all replicas of a region are read, checked and
 //! compared, and bad or differing blocks are rewritten (`sync`). Operations on the region wait for some milliseconds.
 //!
-//! The period is its deadline (`catch_up`). A mirror without deadlines keeps a fixed schedule: a region is due after half of its share
-//! of the period, and while the guest is busy, the scrub waits up to the other half for an idle moment.
+//! The period is its deadline (`catch_up`).
 //!
 //! A checksum can miss a lost write. So some regions also have their bytes compared (`bytes`), others in each round.
 //!
@@ -63,8 +62,7 @@ impl Mirror {
     pub(super) fn scrub_due(&self) -> u64 {
         match self.limits.scrub_ms {
             0 => u64::MAX,
-            _ if self.has_deadlines() => self.deadlines[Chore::Scrub as usize].due_ms(),
-            _ => self.scrub.due_ms(),
+            _ => self.deadlines[Chore::Scrub as usize].due_ms(),
         }
     }
 
@@ -97,34 +95,10 @@ impl Mirror {
         (is_free && self.may_sync(c)).then_some((c, region, Work::Resync))
     }
 
-    /// Begins the scrub. Without deadlines, also queues the regions that are due.
-    pub(super) fn scrub(&mut self) {
-        let regions = self.regions();
-        if self.limits.scrub_ms == 0 || self.phase != Phase::Serving || regions == 0 {
-            return;
-        }
-        let (now, share) = (self.now * 1_000, self.limits.scrub_ms * 500 / regions);
-        if !self.scrub.has_begun() {
-            let first = self.draw(regions);
-            self.scrub.begin(first, now + share);
-        }
-        if self.has_deadlines() {
-            return;
-        }
-        let delay = if self.ops.live() > 0 { share } else { 0 };
-        self.scrub.forgive(now, delay);
-        // Its regions come before all paced work. On disks too slow for its period, no rebuild would ever begin.
-        if self.scrub.yields(now, self.backlog().is_some())
-            && (!self.sync_queue.chunks.is_empty()
-                || self.tasks.iter().any(|task| task.works() && task.verify))
-        {
-            return;
-        }
-        for _ in 0..self.limits.sync {
-            let Some(region) = self.scrub.next(now, share, delay, regions) else {
-                return;
-            };
-            self.scrub_region(region);
+    /// Chooses the region that is verified first.
+    pub(super) fn begin_scrub(&mut self) {
+        if !self.scrub.has_begun() && self.phase == Phase::Serving && self.regions() > 0 {
+            self.scrub.begin(self.draw(self.regions()));
         }
     }
 

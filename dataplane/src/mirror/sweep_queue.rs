@@ -36,28 +36,22 @@ pub(super) struct SweepQueue {
     found: u64,
     /// Another snapshot was deleted before the pass was complete.
     is_overtaken: bool,
-    /// The visits in order, and as a set.
+    /// The visits that the pass waits for, in order.
     visits: VecDeque<Visit>,
+    /// The visits of both queues.
     queued: BTreeSet<Visit>,
-    /// If present, the extra visits wait here. They take turns with the others, so that they do not hold up a pass.
-    extras: Option<VecDeque<Visit>>,
+    /// The extra visits wait here. They take turns with the others, so that they do not hold up a pass.
+    extras: VecDeque<Visit>,
     is_turn_of_extras: bool,
     /// Visits in progress.
     working: u32,
-    /// How many of the queued visits are extra, and of those in progress.
-    extra: (usize, u32),
+    /// How many of those are extra.
+    working_extras: u32,
     /// Visits whose merges are durable once all disks are flushed up to this `seq`.
     unflushed: VecDeque<(u64, Visit)>,
 }
 
 impl SweepQueue {
-    pub(super) fn new(takes_turns: bool) -> Self {
-        SweepQueue {
-            extras: takes_turns.then(VecDeque::new),
-            ..SweepQueue::default()
-        }
-    }
-
     /// Begins a pass over so many chunks. It starts where the one in progress is, so that frequent deletions do not keep
     /// the sweep from the last chunks.
     pub(super) fn begin(&mut self, number: Option<u32>, count: u32) {
@@ -108,22 +102,23 @@ impl SweepQueue {
     fn push(&mut self, visit: Visit) -> bool {
         let is_new = self.queued.insert(visit);
         if is_new {
-            let extras = self.extras.as_mut().filter(|_| visit.is_extra);
-            extras.unwrap_or(&mut self.visits).push_back(visit);
-            self.extra.0 += usize::from(visit.is_extra);
+            match visit.is_extra {
+                true => self.extras.push_back(visit),
+                false => self.visits.push_back(visit),
+            }
         }
         is_new
     }
 
     /// The number of regions that wait.
     pub(super) fn len(&self) -> u64 {
-        (self.visits.len() + self.extras.as_ref().map_or(0, VecDeque::len)) as u64
+        (self.visits.len() + self.extras.len()) as u64
     }
 
     /// Whether a visit waits.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
-        !self.visits.is_empty() || self.extra.0 > 0 || !self.chunks.is_empty()
+        !self.visits.is_empty() || !self.extras.is_empty() || !self.chunks.is_empty()
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -135,7 +130,8 @@ impl SweepQueue {
     pub(super) fn complete(&self) -> Option<u32> {
         self.number.filter(|_| {
             self.chunks.is_empty()
-                && (self.len() as usize, self.working) == self.extra
+                && self.visits.is_empty()
+                && self.working == self.working_extras
                 && self.unflushed.iter().all(|(_, visit)| visit.is_extra)
         })
     }
@@ -143,27 +139,21 @@ impl SweepQueue {
     /// Starts the next visit. With `of_new_chunk`, prefers a chunk that the pass has not reached.
     pub(super) fn take(&mut self, of_new_chunk: bool) -> Option<Visit> {
         self.is_turn_of_extras ^= true;
-        let extra = (self.is_turn_of_extras && !of_new_chunk).then(|| self.take_extra());
+        let extra = (self.is_turn_of_extras && !of_new_chunk).then(|| self.extras.pop_front());
         let visit = extra
             .flatten()
             .or_else(|| self.open_chunk(of_new_chunk))
             .or_else(|| self.visits.pop_front())
-            .or_else(|| self.take_extra())?;
+            .or_else(|| self.extras.pop_front())?;
         self.queued.remove(&visit);
         self.working += 1;
-        if visit.is_extra {
-            self.extra = (self.extra.0 - 1, self.extra.1 + 1);
-        }
+        self.working_extras += u32::from(visit.is_extra);
         Some(visit)
-    }
-
-    fn take_extra(&mut self) -> Option<Visit> {
-        self.extras.as_mut()?.pop_front()
     }
 
     /// The first visit of the next chunk, if that is preferred or only extra visits wait.
     fn open_chunk(&mut self, is_preferred: bool) -> Option<Visit> {
-        if !is_preferred && self.len() > self.extra.0 as u64 {
+        if !is_preferred && !self.visits.is_empty() {
             return None;
         }
         let chunk = self.chunks.next()? % self.count;
@@ -202,7 +192,7 @@ impl SweepQueue {
     /// Ends a visit. One that is not `done` is queued again.
     pub(super) fn end(&mut self, visit: Visit, done: bool) {
         self.working -= 1;
-        self.extra.1 -= u32::from(visit.is_extra);
+        self.working_extras -= u32::from(visit.is_extra);
         if done || !self.push(visit) {
             self.opened -= u32::from(visit.is_first);
         }
@@ -239,7 +229,7 @@ mod tests {
             is_extra: true,
             ..Visit::default()
         });
-        let visit = queue.take(false).unwrap();
+        let visit = queue.take(true).unwrap();
         queue.end(visit, true);
         queue.await_flush(7, visit);
         assert!(queue.end_flushed(|seq| seq < 7) && queue.complete().is_none());
@@ -249,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_pass_and_endless_discards_take_turns() {
-        let mut queue = SweepQueue::new(true);
+        let mut queue = SweepQueue::default();
         queue.follow(Some(1), 10);
         for chunk in 0..1_000 {
             queue.add(Visit {
@@ -274,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_visits_to_come_are_estimated_from_the_chunks_so_far() {
-        let mut queue = SweepQueue::new(true);
+        let mut queue = SweepQueue::default();
         queue.follow(Some(1), 10);
         for done in [false, true] {
             let visit = queue.take(false).unwrap();

@@ -463,7 +463,7 @@ impl Mirror {
         let task = &self.tasks[t];
         if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
-            match task.is_flawed || !self.has_deadlines() {
+            match task.is_flawed {
                 true => self.sweep_region(c, region),
                 // The scrub never ends, so a pass must not wait for its regions.
                 false => self.sweep_discards(c, region),

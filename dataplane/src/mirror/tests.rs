@@ -528,13 +528,12 @@ impl Scene {
     }
 }
 
-/// The guest never reads the bad block. The scrub finds it within one period, at the pace of an idle volume.
+/// The guest never reads the bad block. The scrub finds it within one period.
 #[test]
 fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
-    for scrub_ms in [0, 128_000] {
+    for scrub_ms in [0, 68_000] {
         let limits = Limits {
             scrub_ms,
-            deadline_ms: 0,
             ..Limits::default()
         };
         let mut scene = Scene::with(limits);
@@ -550,7 +549,7 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
         }
         assert!(!scene.rotted, "{status:?}");
         assert_eq!((status.blocks_repaired, status.read_repairs), (1, 0));
-        // One region per second: an idle volume is scrubbed in half of the period.
+        // One region per second: a round aims at 13/14 of the period.
         assert!((62..=66).contains(&status.regions_verified), "{status:?}");
         assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
     }

@@ -445,6 +445,9 @@ impl Scene {
     pub(super) fn pass(&mut self, from: u64, to: u64) {
         for now in (from..=to).step_by(100) {
             self.mirror.tick(now, &mut self.out);
+            if self.mirror.has_due_regions() {
+                self.mirror.catch_up(1, &mut self.out);
+            }
             self.play();
         }
     }
