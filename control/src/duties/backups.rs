@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::clock::now;
 use crate::cluster::handle::{ClusterHandle, any_node};
-use crate::volumes::backups::{Scheduler, Servers};
+use crate::volumes::backups::{SILENCE_MAX, Scheduler, Servers};
 use crate::volumes::snapshots::CHORES_INTERVAL;
 
 /// A leader that has had no majority for so long stops its backup processes, since another leader may start them again.
@@ -33,6 +33,9 @@ pub(super) async fn run(handle: ClusterHandle) {
         let term = handle.cluster.term_led();
         if std::mem::replace(&mut last_term, term) != term {
             scheduler = Scheduler::default();
+            // A leader counts silence from its election, so at first it cannot tell which servers are dead.
+            tokio::time::sleep(SILENCE_MAX).await;
+            continue;
         }
         if term.is_none() || !scheduler.has_work(&handle.cluster.view().state, now()) {
             continue;

@@ -8,7 +8,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use scheduler::{Scheduler, Servers};
+pub(crate) use scheduler::{SILENCE_MAX, Scheduler, Servers};
 use serde_json::{Value, json};
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_client::calendar::{Calendar, Period};

@@ -256,4 +256,7 @@ fn scheduled_backups_go_on_beside_34ac7578_under_a_leader_of_either_version() {
         assert!(last["error"].is_null(), "{last}");
         cluster.run(owner, &["backup", "verify", volume]);
     }
+    let tasks = cluster.json(1, &words("task list"));
+    let runs = unibody_harness::each(&tasks).filter(|task| task["kind"] == "scheduled-backup");
+    assert_eq!(runs.count(), 2, "{tasks}");
 }

@@ -22,7 +22,7 @@ const HOUR: u64 = 3600;
 /// Most runs on a node.
 const RUNS_MAX: usize = 2;
 /// A server that has been silent for longer gets no run.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How long a run waits for the failover of a silent owner, which could take no snapshot.
 pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(210);
 /// How long the submission of tasks may keep failing before runs count as failed. It is longer than an election.
@@ -166,7 +166,7 @@ impl Scheduler {
                 let Some(task) = state.tasks.get(id) else {
                     return false;
                 };
-                run.node = task.node;
+                (run.node, run.order.time) = (task.node, task.order.time);
                 tasks::outcome(task)
             }
             Stage::Ended(outcome) => Some(outcome.clone()),

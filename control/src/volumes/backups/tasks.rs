@@ -11,8 +11,8 @@ use super::Outcome;
 
 /// The id of a schedule's next task, and the command that submits it.
 ///
-/// The id follows from the state, so a repeated submission, or that of a deposed leader, starts no second run. Nodes of version
-/// 0.4.0 find a schedule's open task by the first digest.
+/// The id follows from the last recorded run, so a repeated submission starts no second run, even if the first has ended unrecorded
+/// during an election. Nodes of version 0.4.0 find a schedule's open task by the first digest.
 pub(super) fn submit(
     state: &State,
     schedule: &BackupSchedule,
@@ -23,7 +23,11 @@ pub(super) fn submit(
     let digest = |value: Value| blake3::hash(value.to_string().as_bytes()).to_hex()[..16].to_owned();
     let prefix = format!("backup-{}-", digest(json!([job, prune])));
     let earlier = state.tasks.iter().filter(|(id, _)| id.starts_with(&prefix));
-    let latest = earlier.map(|(_, task)| task.number).max();
+    // Prunes are not recorded, and a new schedule must not inherit the first run of a removed one. Both need a new id each time.
+    let latest = earlier
+        .map(|(_, task)| task.number)
+        .max()
+        .filter(|_| *prune || schedule.last.is_none());
     let id = prefix + &digest(json!([schedule.last, latest]));
     let (subject, title) = match prune {
         true => (String::new(), "Free the space of expired backups".into()),

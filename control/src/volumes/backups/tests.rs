@@ -281,6 +281,19 @@ fn the_late_submission_of_a_deposed_leader_starts_nothing() {
 }
 
 #[test]
+fn a_run_that_ends_during_an_election_is_recorded_and_not_repeated() {
+    let mut world = World::new(["a", "", ""]);
+    world.after(2);
+    world.end('a', false);
+    assert_eq!(world.after(LONG_SECONDS)[0], "a");
+    let began = world.now;
+    world.end('a', false);
+    world.leader = Scheduler::default();
+    assert_eq!([world.after(9), world.after(2)], [[""; 3]; 2]);
+    assert_eq!(world.last().unwrap().time, began);
+}
+
+#[test]
 fn the_outcome_of_a_removed_schedule_does_not_count_for_its_successor() {
     let mut world = World::new(["a", "", ""]);
     world.after(2);
