@@ -10,7 +10,7 @@ use crate::install::{nextest, prebuilt, works};
 use crate::needs::Environment;
 use crate::report::Report;
 use crate::select;
-use crate::step::{cargo, output, run, step, target, when_idle};
+use crate::step::{cargo, cargo_tool, output, run, step, target, when_idle};
 use crate::suites::{COMPUTING, Load, SUITES, Suite, Work};
 
 /// Any other selection of packages or features would compile the dependencies again.
@@ -56,7 +56,7 @@ pub(crate) fn perform(suite: &Suite, environment: &Environment, report: &mut Rep
     step(suite.name, || match suite.work {
         Work::Tests => tests(suite, environment, report),
         Work::Lints => lints(environment),
-        Work::Demo => run(&mut cargo("demo --alone")).and_then(|()| run(&mut cargo("demo"))),
+        Work::Demo => ["demo --alone", "demo"].into_iter().try_for_each(demo),
     })
 }
 
@@ -86,7 +86,7 @@ fn tests(suite: &Suite, environment: &Environment, report: &mut Report) -> Resul
             "run {ALL} {} --cargo-quiet -j {at_once} --no-fail-fast --no-tests=pass",
             targets(suite)
         ))?;
-        command.args(["--success-output=never", "-E", &filter]);
+        command.args(["--success-output=never", "--retries=0", "-E", &filter]);
         command.arg(format!("--tool-config-file=xtask:{}", config.display()));
         command.args(suite.is_nested().then_some("--run-ignored=all"));
         command.envs(
@@ -111,6 +111,13 @@ fn tests(suite: &Suite, environment: &Environment, report: &mut Report) -> Resul
     }
     // Only the suites for which packages were installed can expect that the machine has everything.
     report.verdict(!suite.needs.is_empty()).and(outcome)
+}
+
+fn demo(arguments: &str) -> Result<()> {
+    run(&mut cargo_tool(
+        "timeout".into(),
+        &format!("--foreground 25m cargo {arguments}"),
+    ))
 }
 
 fn lints(environment: &Environment) -> Result<()> {

@@ -53,7 +53,7 @@ impl Plan {
         Ok(Plan { choice, minutes })
     }
 
-    /// The suites to run, the most urgent first. With a limit on the time, `turn` decides which of the slow suites begins, so that
+    /// The suites to run, the most urgent first. With a limit on the time, `turn` rotates the routine suites and the slow ones, so that
     /// a machine without a record does not always run the same ones.
     pub(crate) fn suites(&self, standing: impl Fn(&Suite) -> Standing, turn: u64) -> Vec<&'static Suite> {
         let mut suites = Vec::from_iter(SUITES);
@@ -65,12 +65,11 @@ impl Plan {
             Choice::Full => suites.retain(|suite| standing(suite) != Standing::Passed && !suite.is_nested()),
             Choice::Nested => suites.retain(|suite| standing(suite) != Standing::Passed && suite.is_nested()),
         }
-        let (first, end) = (
-            suites.partition_point(|suite| suite.is_routine()),
-            suites.partition_point(|suite| !suite.is_nested()),
-        );
-        if self.minutes.is_some() && first < end {
-            suites[first..end].rotate_left(turn as usize % (end - first));
+        let group = |suite: &Suite| (suite.is_routine(), suite.is_nested());
+        if self.minutes.is_some() {
+            for alike in suites.chunk_by_mut(|one, other| group(one) == group(other)) {
+                alike.rotate_left(turn as usize % alike.len());
+            }
         }
         suites.sort_by_cached_key(|suite| standing(suite));
         suites
@@ -135,14 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn on_new_machines_each_slow_suite_gets_its_turn_after_the_routine_ones() {
+    fn on_new_machines_each_suite_gets_its_turn_and_the_routine_ones_come_first() {
         let (routine, slow): (Vec<_>, Vec<_>) = SUITES
             .iter()
             .filter(|suite| !suite.is_nested())
             .partition(|suite| suite.is_routine());
         for (turn, suite) in (0..).zip(&slow) {
-            let expected = Vec::from_iter(routine.iter().chain([suite]).map(|suite| suite.name));
-            assert!(chosen("--due --minutes 50", |_| Standing::Due, turn).starts_with(&expected));
+            let order = chosen("--due --minutes 50", |_| Standing::Due, turn);
+            assert_eq!(
+                [order[0], order[routine.len()]],
+                [routine[turn as usize % routine.len()].name, suite.name]
+            );
         }
     }
 

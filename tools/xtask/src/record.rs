@@ -11,10 +11,18 @@ use anyhow::{Context, Result};
 
 use crate::select;
 use crate::step::output;
-use crate::suites::{SUITES, Suite, is_code};
+use crate::suites::{SUITES, Suite, Work, is_code};
 
 /// A suite is due after so many commits, even if its sources are unchanged.
 const COMMITS_MAX: u64 = 100;
+/// These variables only say where a tool is. Any other that begins with `UNIBODY` may change what a suite checks.
+pub(crate) const TOOLS: &[&str] = &[
+    "UNIBODY_CLOUD_HYPERVISOR",
+    "UNIBODY_FIRMWARE",
+    "UNIBODY_MINIO",
+    "UNIBODY_QEMU",
+    "UNIBODY_SPDK_TARGET",
+];
 
 fn digest(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
@@ -59,9 +67,12 @@ impl Tree {
         ))
     }
 
-    /// The digest of all code.
+    /// The digest of all code, and of the optional tools, without which tests skip themselves.
     pub(crate) fn code(&self) -> u64 {
-        self.digest_of(is_code)
+        digest((
+            self.digest_of(is_code),
+            Vec::from_iter(TOOLS.iter().map(std::env::var_os)),
+        ))
     }
 }
 
@@ -154,7 +165,9 @@ impl Record {
 
     /// How long a suite is expected to take.
     pub(crate) fn minutes(&self, suite: &Suite) -> f64 {
+        // The other kinds of work compile, and their last run may have had a warm build.
         self.last_minutes(suite)
+            .filter(|_| suite.work == Work::Tests)
             .unwrap_or_else(|| f64::from(suite.minutes) * self.slowness())
     }
 

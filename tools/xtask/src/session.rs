@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use crate::needs::{Environment, Need};
 use crate::plan::{self, Choice, Plan};
-use crate::record::{Record, Standing, Tree};
+use crate::record::{Record, Standing, TOOLS, Tree};
 use crate::report::{self, Report};
 use crate::step::{source, step};
 use crate::suites::{Load, SUITES, Suite};
@@ -16,14 +16,6 @@ use crate::{checks, install};
 
 /// No test begins in the last minutes before the deadline, so that those which run can end.
 const LAST_TESTS: Duration = Duration::from_secs(2 * 60);
-/// These variables only say where a tool is. Any other that begins with `UNIBODY` may change what a suite checks.
-const TOOLS: &[&str] = &[
-    "UNIBODY_CLOUD_HYPERVISOR",
-    "UNIBODY_FIRMWARE",
-    "UNIBODY_MINIO",
-    "UNIBODY_QEMU",
-    "UNIBODY_SPDK_TARGET",
-];
 const SOAK: [(&str, &str); 3] = [
     ("NEXTEST_PROFILE", "soak"),
     ("UNIBODY_CHAOS", "minutes=180"),
@@ -106,14 +98,13 @@ impl Session {
         self.summary.push(format!("{:17}{text}", suite.name));
     }
 
-    /// Only `--due` may leave out a suite that this machine cannot run.
+    /// Only a run with a deadline may leave out a suite that this machine cannot run.
     fn is_possible(&mut self, suite: &'static Suite) -> bool {
         let Some(advice) = suite.needs.iter().find_map(|need| need.obstacle()) else {
             return true;
         };
         self.note(suite, &format!("cannot run here: {advice}"));
-        self.failed
-            .extend((!matches!(self.plan.choice, Choice::Due)).then_some(suite.name));
+        self.failed.extend(self.deadline.is_none().then_some(suite.name));
         false
     }
 
@@ -205,7 +196,7 @@ impl Session {
         ensure!(!matches!(self.plan.choice, Choice::Soak), "it was a soak test");
         for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
             ensure!(
-                !name.starts_with("UNIBODY") || TOOLS.contains(&&*name),
+                !(name.starts_with("UNIBODY") || name == "PROPTEST_CASES") || TOOLS.contains(&&*name),
                 "{name} is set"
             );
         }

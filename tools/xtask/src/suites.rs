@@ -80,6 +80,9 @@ const NESTED: Suite = Suite {
         "vmm-adapter/src/jail/",
         "vmm-adapter/src/migration/",
         "dataplane/src/frontend/device/",
+        "tools/tests/cluster/drills.rs",
+        "tools/tests/cluster/linux_life.rs",
+        "tools/tests/cluster/moves.rs",
     ],
     needs: &[Need::CloudHypervisor, Need::Packages, Need::Debian("server")],
     ..SUITE
@@ -253,9 +256,19 @@ pub(crate) const SUITES: &[Suite] = &[
         sources: &[
             "dataplane/src/frontend/",
             "dataplane/src/mirror/",
+            "tools/jobs/src/drill/moves.rs",
             "control/src/vms/",
             "vmm-adapter/",
         ],
+        ..SLOW
+    },
+    Suite {
+        name: "page",
+        minutes: 10,
+        again: &["unibody-tools::program web::the_page"],
+        sources: &["tools/web/", "control/src/api/", "control/client/"],
+        load: Load::Guests,
+        needs: &[Need::Packages, Need::PageTools],
         ..SLOW
     },
     Suite {
@@ -332,8 +345,11 @@ pub(crate) const SUITES: &[Suite] = &[
         tests: &["unibody-tools::program cluster::upgrade::"],
         sources: &[
             "control/golden/",
-            "control/state/src/formats.rs",
-            "control/client/src/local_request.rs",
+            "control/state/",
+            "control/src/duties/",
+            "tools/src/daemon/",
+            "tools/xtask/src/install.rs",
+            "control/client/",
             "control/src/cluster/",
             "control/src/raft/",
             "control/src/trust/",
@@ -431,6 +447,7 @@ impl Suite {
         let mut folders = self
             .tests
             .iter()
+            .chain(self.again)
             .filter_map(|test| test.strip_prefix("unibody-tools::program ")?.split("::").next());
         self.sources.iter().chain(BUILD).any(is_listed)
             || folders.any(|folder| {
