@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use unibody_client::api::{ErrorCode, Problem};
+use unibody_client::api::{Cause, ErrorCode, Problem};
 use unibody_state::planner::PlanError;
 use unibody_state::{NodeId, Refused, State};
 
@@ -50,7 +50,8 @@ impl IntoResponse for Failure {
         if self.0 == StatusCode::NOT_FOUND {
             self.1.code = Some(ErrorCode::NotFound);
         }
-        (self.0, Json(Effects::current().qualify(self.1))).into_response()
+        let cause = self.1.cause.map(|cause| [(Cause::HEADER, cause.name())]);
+        (self.0, cause, Json(Effects::current().qualify(self.1))).into_response()
     }
 }
 
@@ -193,4 +194,20 @@ pub(crate) fn find_node(state: &State, name: &str) -> Result<NodeId, Failure> {
 /// Like [`find_node`], for a request in which the name is optional.
 pub(crate) fn find_optional(state: &State, name: Option<&str>) -> Result<Option<NodeId>, Failure> {
     name.map(|name| find_node(state, name)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cause_reaches_the_asking_node_whatever_the_message_says() {
+        let response = conflict(Cause::NotServed.because("new words"))
+            .with_consequence("more")
+            .into_response();
+        assert_eq!(
+            Problem::from("").received(response.headers()).cause,
+            Some(Cause::NotServed)
+        );
+    }
 }

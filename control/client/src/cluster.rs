@@ -130,7 +130,7 @@ impl Client {
             bail!(
                 serde_json::from_str::<Problem>(&body)
                     .unwrap_or_else(|_| body.into())
-                    .received()
+                    .received(answer.headers())
             );
         }
         crate::problem::HAS_CHANGED.fetch_or(is_change, std::sync::atomic::Ordering::Relaxed);

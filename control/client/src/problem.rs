@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use unibody_state::Refused;
+use ureq::http::HeaderMap;
 
 /// Whether a node has accepted a change from this process.
 pub(crate) static HAS_CHANGED: AtomicBool = AtomicBool::new(false);
@@ -53,8 +53,7 @@ impl ErrorCode {
 }
 
 /// The errors on which nodes and jobs act. Unlike [`ErrorCode`], these are not part of the public API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// The node does not serve a volume right now. The request may succeed in a moment.
     NotServed,
@@ -76,6 +75,18 @@ const RELEASED_PHRASES: [(&str, Cause); 4] = [
 ];
 
 impl Cause {
+    /// The HTTP header that has the cause of an error.
+    pub const HEADER: &str = "unibody-cause";
+
+    /// Its value in that header.
+    pub fn name(self) -> &'static str {
+        match self {
+            Cause::NotServed => "not-served",
+            Cause::AtLimit => "at-limit",
+            Cause::UnknownRequest => "unknown-request",
+        }
+    }
+
     /// The cause in the answer that has led to an error.
     pub fn of(error: &anyhow::Error) -> Option<Self> {
         error.downcast_ref::<Problem>()?.cause
@@ -102,13 +113,12 @@ pub struct Problem {
     #[schema(value_type = Option<String>)]
     pub code: Option<ErrorCode>,
     /// See [`Cause`].
-    #[serde(default, deserialize_with = "known", skip_serializing_if = "Option::is_none")]
-    #[schema(ignore, value_type = Option<String>)]
+    #[serde(skip)]
     pub cause: Option<Cause>,
 }
 
-/// Reads the code or cause of a later version as none.
-fn known<'de, D: Deserializer<'de>, T: DeserializeOwned>(input: D) -> Result<Option<T>, D::Error> {
+/// Reads the code of a later version as none.
+fn known<'de, D: Deserializer<'de>>(input: D) -> Result<Option<ErrorCode>, D::Error> {
     Ok(serde_json::from_value(Deserialize::deserialize(input)?).ok())
 }
 
@@ -131,15 +141,18 @@ impl Problem {
         }
     }
 
-    /// Completes an answer whose sender may have been unable to send a cause.
-    pub fn received(self) -> Self {
-        let released = || {
-            RELEASED_PHRASES
-                .into_iter()
-                .find(|(phrase, _)| self.error.contains(phrase))
-        };
-        let cause = self.cause.or_else(|| Some(released()?.1));
-        Problem { cause, ..self }
+    /// Adds the cause to an answer that came with these headers.
+    pub fn received(self, headers: &HeaderMap) -> Self {
+        let found = RELEASED_PHRASES
+            .into_iter()
+            .find(|(phrase, cause)| match headers.get(Cause::HEADER) {
+                Some(name) => name == cause.name(),
+                None => self.error.contains(phrase),
+            });
+        Problem {
+            cause: found.map(|(_, cause)| cause),
+            ..self
+        }
     }
 
     /// Another message with the same code.
@@ -176,7 +189,10 @@ mod tests {
 
     #[test]
     fn a_cause_does_not_depend_on_the_message_but_released_messages_give_one() {
-        let cause = |written| from_value::<Problem>(written).unwrap().received().cause;
+        let cause = |text: &str, name: Option<&str>| {
+            let header = name.map(|name| ("unibody-cause".parse().unwrap(), name.parse().unwrap()));
+            Problem::from(text).received(&HeaderMap::from_iter(header)).cause
+        };
         for (expected, name, released) in [
             (
                 Cause::NotServed,
@@ -199,17 +215,13 @@ mod tests {
                 "unknown variant `programs`",
             ),
         ] {
-            let written = json!({ "error": "new words", "cause": name });
+            assert_eq!(json!(expected.because("why")), json!({ "error": "why" }));
             assert_eq!(
-                json!(expected.because("why").reworded("new words".into())),
-                written
-            );
-            assert_eq!(
-                [written, json!({ "error": released })].map(cause),
+                [cause("new words", Some(name)), cause(released, None)],
                 [Some(expected); 2]
             );
         }
-        assert_eq!(cause(json!({ "error": "why", "cause": "new" })), None);
+        assert_eq!(cause("why", Some("new")), None);
     }
 
     #[test]

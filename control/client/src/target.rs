@@ -71,7 +71,9 @@ impl Serving {
 
 fn call<T: DeserializeOwned>(control: &Path, request: &Request) -> Result<T> {
     match socket::call(control, request) {
-        Err(socket::CallError::Refused(why)) => bail!(crate::api::Problem::from(why).received()),
+        Err(socket::CallError::Refused(why)) => {
+            bail!(crate::api::Problem::from(why).received(&Default::default()))
+        }
         answer => Ok(serde_json::from_value(answer?)?),
     }
 }

@@ -159,12 +159,9 @@ impl State {
                 if let Some(step) = step {
                     let cuts_anew = step.cut != Cut::None && drill.step.cut == Cut::None;
                     if cuts_anew || !step.disks.is_subset(&drill.step.disks) {
-                        if let Some(disk) = step.disks.iter().find(|disk| !self.disks.contains_key(disk)) {
-                            return Err(Refused::Absent(format!("disk {disk}")));
-                        }
                         let reasons = self.drill_refusals(&step.disks, |volume| drill.least_copies(volume));
                         if !reasons.is_empty() {
-                            return Err(Refused::Conflict(reasons.join("; ")));
+                            return Err(Refused::stored_conflict(reasons.join("; ")));
                         }
                     }
                     drill.step = step.clone();

@@ -208,15 +208,21 @@ impl Serialize for Refused {
 impl<'de> Deserialize<'de> for Refused {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Ok(match Refused::deserialize(from)? {
-            Refused::Conflict(why) if why.starts_with(STORED_ABSENT) => {
-                Refused::Absent(why[STORED_ABSENT.len()..].into())
-            }
+            Refused::Conflict(why) => Refused::stored_conflict(why),
             other => other,
         })
     }
 }
 
 impl Refused {
+    /// The refusal that is stored as a conflict with this text.
+    pub(super) fn stored_conflict(why: String) -> Self {
+        match why.strip_prefix(STORED_ABSENT) {
+            Some(what) => Refused::Absent(what.into()),
+            None => Refused::Conflict(why),
+        }
+    }
+
     /// The refusal of a command that needs a newer format than the state has.
     pub fn too_new() -> Self {
         // `Node` exists since the oldest format, so every node can read this answer.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use axum::http::response::Parts;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use unibody_client::api::{ErrorCode, Problem};
@@ -93,14 +94,15 @@ impl Peer {
         let mut last_error = String::from("it has no address");
         for address in &self.terms.addresses {
             match self.send_to(address, call) {
-                Ok((StatusCode::NOT_FOUND, _)) if call.body.is_none() => {
+                Ok((head, _)) if head.status == StatusCode::NOT_FOUND && call.body.is_none() => {
                     return Err(format!("node {name} has an older version: upgrade it").into());
                 }
-                Ok((status, body)) if status.is_success() => {
+                Ok((head, body)) if head.status.is_success() => {
                     return serde_json::from_slice(&body).map_err(unreadable);
                 }
-                Ok((_, body)) => {
-                    return Err(serde_json::from_slice(&body).map_or_else(unreadable, Problem::received));
+                Ok((head, body)) => {
+                    return Err(serde_json::from_slice(&body)
+                        .map_or_else(unreadable, |why: Problem| why.received(&head.headers)));
                 }
                 Err(error @ ureq::Error::BodyExceedsLimit(_)) => {
                     return Err(format!("node {name}: {error}").into());
@@ -117,7 +119,7 @@ impl Peer {
         Err(ErrorCode::NodeLate.because(format!("node {name} can not be reached: {last_error}")))
     }
 
-    fn send_to(&self, address: &str, call: &Call) -> Result<(StatusCode, Vec<u8>), ureq::Error> {
+    fn send_to(&self, address: &str, call: &Call) -> Result<(Parts, Vec<u8>), ureq::Error> {
         // A longer read would wait its whole time on the connection to a dead machine.
         if call.only_reads && call.timeout == STATUS_TIMEOUT {
             let kept = lock(&self.kept)
@@ -156,7 +158,7 @@ impl Peer {
         agent: &ureq::Agent,
         address: &str,
         call: &Call,
-    ) -> Result<(StatusCode, Vec<u8>), ureq::Error> {
+    ) -> Result<(Parts, Vec<u8>), ureq::Error> {
         let url = format!("http://{address}{}", call.path);
         let mut answer = match &call.body {
             Some(body) => self.sign(agent.post(url)).send_json(body)?,
@@ -164,7 +166,7 @@ impl Peer {
         };
         // By default ureq reads 10 MiB. The status of a node with 16,384 volumes is longer.
         let body = answer.body_mut().with_config().limit(LINE_MAX).read_to_vec()?;
-        Ok((answer.status(), body))
+        Ok((answer.into_parts().0, body))
     }
 
     fn sign<B>(&self, request: ureq::RequestBuilder<B>) -> ureq::RequestBuilder<B> {
