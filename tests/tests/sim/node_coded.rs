@@ -51,7 +51,7 @@ fn regressions() {
 #[test]
 fn the_read_of_an_outdated_column_is_found() {
     use unibody_dataplane::planted::Bug;
-    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_004_157..).step_by(16).take(400));
+    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_007_213..).step_by(16).take(400));
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn each_planted_bug_is_found() {
         (Bug::FilledIgnored, 1_000, 62),
         (Bug::OldReaderServed, 1_000, 16),
         (Bug::SweptEarly, 1_000, 60),
-        (Bug::SettleUnmended, 1_000, 14),
+        (Bug::SettleUnmended, 1_000, 22),
         (Bug::ColumnDroppedEarly, 1_000, 30),
     ];
     NODE.finds(FOUND, &[Bug::CODING]);

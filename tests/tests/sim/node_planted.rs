@@ -8,7 +8,7 @@ use crate::node::NODE;
 
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
-    (Bug::AckAtFirst, 500, 161),
+    (Bug::AckAtFirst, 500, 32),
     (Bug::SkipSeal, 300, 95),
     (Bug::WritesIgnoreConflicts, 60, 2),
     (Bug::ChunkForgotten, 60, 0),
@@ -33,11 +33,11 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::OldCopyOpened, 800, 557),
     (Bug::OlderStaysInSync, 500, 45),
     (Bug::KeepByChecksum, 200, 66),
-    (Bug::SettleByChecksum, 200, 5),
+    (Bug::SettleByChecksum, 200, 64),
     (Bug::CarriedReplayedOverNewer, 60, 3),
     (Bug::ReadSkipsCarried, 60, 4),
     (Bug::WritePassesCarried, 60, 27),
-    (Bug::ShareWithoutPages, 60, 2),
+    (Bug::ShareWithoutPages, 60, 5),
     (Bug::ShareWithoutChunks, 60, 5),
     (Bug::JournalSkipsLog, 60, 3),
     (Bug::LogNotListed, 60, 1),

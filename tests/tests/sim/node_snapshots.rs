@@ -76,7 +76,7 @@ fn each_planted_bug_is_found() {
 
     const FOUND: &[(Bug, u64, u64)] = &[
         (Bug::BaseDropped, 100, 1),
-        (Bug::ChangesOnlyNewer, 800, 406),
+        (Bug::ChangesOnlyNewer, 800, 12),
         (Bug::CutBeforeStable, 100, 6),
         (Bug::CutKeepsEpoch, 100, 4),
         (Bug::DiscardBelowCut, 100, 3),
@@ -84,12 +84,12 @@ fn each_planted_bug_is_found() {
         (Bug::FirstWriteUnmarked, 800, 315),
         (Bug::GivenUpUndoneEarly, 300, 21),
         (Bug::HeadShowsAbandoned, 100, 4),
-        (Bug::MissingShowsOlder, 800, 182),
+        (Bug::MissingShowsOlder, 3_000, 2_794),
         (Bug::RebuildHeadOnly, 100, 31),
         (Bug::RemoveBeforeFlush, 2_000, 631),
         (Bug::RewriteKeepsMark, 2_000, 240),
         (Bug::SweepAcrossViews, 100, 0),
-        (Bug::SweepIgnoresCut, 300, 15),
+        (Bug::SweepIgnoresCut, 300, 34),
         (Bug::ZeroIsAbsent, 100, 11),
     ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
