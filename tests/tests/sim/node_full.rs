@@ -85,5 +85,9 @@ fn regressions() {
             2_001_907,
             "a torn stripe was written again and again to a full disk",
         ),
+        (
+            20_000_000_387,
+            "rebuilds without room stalled the coding, so a discard left the stripes",
+        ),
     ]);
 }

@@ -65,6 +65,7 @@ impl Mirror {
                 return false;
             }
         };
+        let needs_room = self.needs_trims();
         let (window, heat) = (self.window(), &mut self.coding.heat);
         let is_behind = if is_zero {
             // Without room for a window, the reserve sets the pace.
@@ -76,8 +77,8 @@ impl Mirror {
             heat.visited_at = self.now;
         }
         if self.now > heat.visited_at + STALL_MS {
-            // More urgent work has the allowance, so waiting would free nothing. If it is room that visits lack, a discard makes some.
-            covers &= !(is_discard && is_behind) || self.coding.counts.lacks_room;
+            // More urgent work has the allowance, so waiting would free nothing.
+            covers &= !(is_discard && is_behind) || needs_room;
         } else if heat.is_choked() && may_wait && !is_discard {
             self.wait_for_coding(p);
             return false;
@@ -107,6 +108,12 @@ impl Mirror {
             self.count_cover(place);
         }
         true
+    }
+
+    /// Whether discards must hide their stripes although the coding is stalled. The stall may come from a visit or a rebuild that
+    /// lacks the room of these stripes. On disks that are short of space, freeing them needs no allowance.
+    fn needs_trims(&self) -> bool {
+        self.coding.counts.lacks_room || self.prefers_sweeps() || self.coding.heat.is_tight()
     }
 
     /// The group beneath a region, if it may have stripes there.

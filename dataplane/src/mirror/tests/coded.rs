@@ -184,6 +184,30 @@ fn writes_to_full_disks_wait_for_a_slow_flush_of_stripes_but_not_for_an_allowanc
 }
 
 #[test]
+fn stalled_coding_makes_a_discard_skip_stripes_only_if_nothing_lacks_room() {
+    let skips = |slots, has_rebuild_failed| {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = unvisited(&arena);
+        scene.pass(2_600, 12_000);
+        for disk in 0..2 {
+            let (free, records) = (36, [0; 3]);
+            scene
+                .mirror
+                .room_reply(disk, Some(Reply::Room { free, slots, records }));
+        }
+        if has_rebuild_failed {
+            scene.mirror.prefer_sweeps();
+        }
+        scene.submit_at(1, OpKind::Discard, 0..128 << 10, &arena);
+        scene.play();
+        assert_eq!(scene.done.len(), 2);
+        scene.mirror.status().discards_ignored > 0
+    };
+    let found = [skips(60, false), skips(60, true), skips(1_000, false)];
+    assert_eq!(found, [true, false, false]);
+}
+
+#[test]
 fn a_disk_that_answers_reads_but_no_flush_of_stripes_is_given_up() {
     let mut scene = rewritten(2);
     for now in (3_000..40_000).step_by(1_000) {
