@@ -22,9 +22,10 @@ pub fn build(cache: &Path) -> Result<PathBuf> {
     let lock = File::create(cache.join("pvh.lock"))?;
     lock.lock()
         .context("waiting for another test that writes the guest")?;
-    // Write a new file and rename it, because a VMM of another test may have the old one open.
-    fs::write(cache.join("pvh.new"), guest::KERNEL)?;
-    fs::rename(cache.join("pvh.new"), cache.join("pvh"))?;
+    // The confined VMM of another test may be about to open the file, and would be refused a new one.
+    if fs::read(cache.join("pvh")).ok().as_deref() != Some(guest::KERNEL) {
+        fs::write(cache.join("pvh"), guest::KERNEL)?;
+    }
     Ok(cache.join("pvh"))
 }
 
