@@ -24,7 +24,9 @@ pub(crate) fn times() -> PathBuf {
 /// The flags that select the test binaries. The first suite needs only some, and is often the only one that runs.
 fn targets(suite: &Suite) -> &'static str {
     match suite.name == SUITES[0].name {
-        true => "--lib --bin unibody --bin xtask --test program --test sim --test docs",
+        true => {
+            "--exclude unibody-state --lib --bin unibody --bin xtask --test program --test sim --test docs"
+        }
         false => "--tests",
     }
 }

@@ -93,14 +93,13 @@ pub(crate) const SUITES: &[Suite] = &[
     // It needs neither root nor further packages.
     Suite {
         name: "basic",
-        minutes: 5,
+        minutes: 4,
         tests: &[
             "unibody-client",
             "unibody-control",
             "unibody-dataplane ",
             "unibody-harness",
             "unibody-jobs",
-            "unibody-state",
             "unibody-tests",
             "unibody-tools::bin/unibody",
             "unibody-tools::program cluster::a_node_is_replaced",
@@ -130,6 +129,23 @@ pub(crate) const SUITES: &[Suite] = &[
         work: Work::Lints,
         sources: &[CODE, "tools/xtask/", "docs/formats/openapi.json"],
         needs: &[Need::PageTools],
+        ..SUITE
+    },
+    // What takes most CPU time among the tests of the sans-I/O cores.
+    Suite {
+        name: "cores",
+        minutes: 3,
+        tests: &[
+            "unibody-control raft::store::faults::",
+            "unibody-control raft::tests::links::",
+            "unibody-dataplane store::tests::crash::",
+            "unibody-state",
+            "unibody-tests::sim cluster_",
+            "unibody-tests::sim model::",
+            "unibody-tests::sim node_",
+        ],
+        needs: &[],
+        environment: &[("UNIBODY_SEEDS", "50")],
         ..SUITE
     },
     // The empty selector takes all tests that no other suite has.
@@ -494,7 +510,7 @@ mod tests {
         ] {
             assert_eq!(
                 due(path),
-                format!("basic lints nodes clusters guests shipped{slow}")
+                format!("basic lints cores nodes clusters guests shipped{slow}")
             );
         }
         assert!(SUITES.iter().all(|suite| suite.depends_on("Cargo.lock")));
