@@ -44,6 +44,10 @@ fn regressions() {
             "the oracle compared the replicas while they shed their records",
         ),
         (
+            20_001_014_252,
+            "the oracle checked the stripes before such a shed had ended",
+        ),
+        (
             1_015_394,
             "a scrub that could not keep its period kept all paced work from beginning",
         ),

@@ -63,7 +63,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
         "a bug of the oracle: it did not expect a disk to be full after most of its slots were quarantined",
     ),
     (
-        18501,
+        10_000_019_347,
         "a stale block with the CRC-32C of a rotten one was adopted, though it had been overwritten",
     ),
     (

@@ -56,7 +56,7 @@ fn regressions() {
             "write-zeroes took the reserve for parts of stripes, so no discard could free any",
         ),
         (
-            1_001_483,
+            30_001_001_483,
             "builds of a column without room kept the rows paused, so their sweep never ran",
         ),
         (
