@@ -89,5 +89,9 @@ fn regressions() {
             20_000_000_387,
             "rebuilds without room stalled the coding, so a discard left the stripes",
         ),
+        (
+            1_001_099,
+            "a replica moved between two full disks without a pause for the resync",
+        ),
     ]);
 }
