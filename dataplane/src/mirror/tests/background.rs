@@ -63,6 +63,32 @@ fn rebuilds_wait_for_an_allowance_and_finish_chunks_with_one_copy_first() {
     assert_eq!(scene.mirror.backlog(), Some(Backlog::Rebuild));
 }
 
+/// The sweep may free the room without which the rebuild fails again.
+#[test]
+fn a_sweep_goes_before_a_rebuild_only_if_the_replica_lacked_room() {
+    for lacked_room in [false, true] {
+        let arena = Arena::new(1).unwrap();
+        let mut scene = Scene::settled(&arena);
+        scene.allow(Allowance::default());
+        scene.rebuilds = true;
+        if lacked_room {
+            scene.no_room.push(VolumeDisk(1));
+            scene.submit(1, OpKind::Write, &arena);
+        } else {
+            scene.disk_goes(2);
+        }
+        scene.pass(2_100, 5_000);
+        scene.replace(1, 3);
+        scene.follow();
+        scene.disk_comes(3);
+        scene.pass(5_100, 6_000);
+        assert_eq!(scene.mirror.backlog(), Some(Backlog::OneCopy));
+        scene.mirror.sweep_region(0, 9);
+        scene.allow(ONE_REGION);
+        assert_eq!(scene.mirror.sweeps.is_waiting(), !lacked_room);
+    }
+}
+
 #[test]
 fn a_repair_needs_no_allowance() {
     let arena = Arena::new(1).unwrap();

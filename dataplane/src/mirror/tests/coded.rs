@@ -109,6 +109,31 @@ fn a_column_is_whole_when_it_is_durable() {
     holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
+#[test]
+fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+    scene.pass(100, 500);
+    scene.records.as_mut().unwrap().0.retain(|at, _| at.0 != 2);
+    scene.no_room.push(VolumeDisk(2));
+    // The scene has three disks, so the successor shares one with another column.
+    let mut homes: Vec<_> = scene.config.code.columns.iter().map(<[_]>::to_vec).collect();
+    let successor = Home {
+        state: HomeState::Unbuilt,
+        incarnation: 2,
+        ..homes[1][0]
+    };
+    homes[2].push(successor);
+    scene.config.code.columns = homes.into_iter().collect();
+    scene.follow();
+    for now in (600..5_000).step_by(100) {
+        scene.pass(now, now);
+        // The full disk goes on answering after a refusal.
+        scene.digests_lost.clear();
+    }
+    let change = scene.proposed.pop().map(|proposal| proposal.change);
+    assert_eq!(change, Some(Change::Columns(vec![(2, HomeState::Whole)])));
+}
+
 /// A volume with stamps and one stripe.
 fn stamped() -> Scene {
     let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
@@ -205,6 +230,30 @@ fn stalled_coding_makes_a_discard_skip_stripes_only_if_nothing_lacks_room() {
     };
     let found = [skips(60, false), skips(60, true), skips(1_000, false)];
     assert_eq!(found, [true, false, false]);
+}
+
+/// Two stripes that are half hidden would return no slot.
+#[test]
+fn a_discard_spends_the_last_slots_on_one_stripe() {
+    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    scene.pass(100, 2_000);
+    scene.rooms_lost = vec![VolumeDisk(0), VolumeDisk(1)];
+    let tell_spare = |scene: &mut Scene, spare: u32| {
+        let (slots, records) = (1_000, [0; 3]);
+        let free = crate::store::Reserve::of(slots.into()).by_trims as u32 + spare;
+        for disk in 0..2 {
+            let room = Reply::Room { free, slots, records };
+            scene.mirror.room_reply(disk, Some(room));
+        }
+    };
+    // The last stripe of one region and the first of the next get two slots, one at a time.
+    tell_spare(&mut scene, 1);
+    let extent = crate::ids::EXTENT as u64;
+    scene.submit_at(0, OpKind::Discard, 14 * extent..18 * extent, &arena);
+    // The second comes while the first zeros are in flight, and a visit that waits for them holds their region.
+    tell_spare(&mut scene, 2);
+    scene.pass(2_100, 2_100);
+    assert_eq!(scene.zeroed, [14, 15]);
 }
 
 #[test]

@@ -74,6 +74,29 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     assert_eq!(scene.first[0], scene.first[1]);
 }
 
+/// Each replica repairs a block of the other. The task outlasts the refusal, since the rebuilding replica answers later.
+#[test]
+fn a_repair_that_the_last_replica_has_no_room_for_is_retried() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = Scene::equal_and_rebuilding(&arena);
+    (scene.first[0].valid, scene.first[1].valid) = (0b11, 0b11);
+    scene.bad = [0b01, 0b10, 0];
+    scene.installs_lost = vec![VolumeDisk(0), VolumeDisk(1)];
+    scene.mirror.check_region((0, 0));
+    scene.pass(5_100, 5_100);
+    let [last, rebuilding] = scene.stuck[..] else {
+        panic!("both replicas should be repaired: {:?}", scene.stuck);
+    };
+    let refused = Reply::Refused(Status::NoSpace);
+    scene.mirror.replied(last, refused, &mut scene.out);
+    assert!(scene.mirror.agenda.put_off.contains(0));
+    scene.mirror.replied(rebuilding, Reply::Done, &mut scene.out);
+    scene.installs_lost.clear();
+    scene.pass(5_200, 7_000);
+    assert_eq!(scene.bad, [0; 3]);
+    assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
+}
+
 #[test]
 fn discards_stop_short_of_each_fill_that_refuses_or_deletes_something() {
     let spare = |used: u64| used + crate::mirror::disk::Room::spare_for_discards(1_000 - used, 1_000);

@@ -22,6 +22,10 @@ pub(super) struct Scene {
     pub(super) digests_lost: Vec<VolumeDisk>,
     pub(super) reads_lost: Vec<VolumeDisk>,
     pub(super) base_reads_lost: Vec<VolumeDisk>,
+    /// Disks that do not answer the copies and repairs of a resync.
+    pub(super) installs_lost: Vec<VolumeDisk>,
+    /// Disks that do not tell their room.
+    pub(super) rooms_lost: Vec<VolumeDisk>,
     /// Disks that have no room for a write.
     pub(super) no_room: Vec<VolumeDisk>,
     /// No disk has room for another replica.
@@ -70,6 +74,8 @@ pub(super) struct Scene {
     pub(super) stuck: Vec<RequestId>,
     pub(super) digests: u32,
     pub(super) column_reads: u32,
+    /// The extents that the first disk has zeroed, in order.
+    pub(super) zeroed: Vec<u16>,
     /// Replicas that have lost records, as (disk, chunk).
     pub(super) suspect: Vec<(VolumeDisk, u32)>,
     /// The regions given up on each disk, in any chunk.
@@ -131,6 +137,8 @@ impl Scene {
             digests_lost: Vec::new(),
             reads_lost: Vec::new(),
             base_reads_lost: Vec::new(),
+            installs_lost: Vec::new(),
+            rooms_lost: Vec::new(),
             unreadable: false,
             torn: false,
             in_doubt: false,
@@ -158,6 +166,7 @@ impl Scene {
             stuck: Vec::new(),
             digests: 0,
             column_reads: 0,
+            zeroed: Vec::new(),
             suspect: Vec::new(),
             given_up: [0; 3],
             copied: [false; 3],
@@ -191,6 +200,8 @@ impl Scene {
                         self.copied[d] &= request != Request::Flush;
                         let lost = match request {
                             Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
+                            Request::Install { .. } => &self.installs_lost,
+                            Request::Room => &self.rooms_lost,
                             Request::Flush => &self.flushes_lost,
                             Request::Digest { .. } => &self.digests_lost,
                             Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
@@ -232,6 +243,11 @@ impl Scene {
                                 self.first[d].version = version;
                                 self.first[d].valid |= span.mask();
                             }
+                        }
+                        if let Request::Zero { span, .. } = request
+                            && d == 0
+                        {
+                            self.zeroed.push(span.extent);
                         }
                         if let Request::GiveUp { region, undo, .. } = request {
                             assert!(
