@@ -29,7 +29,7 @@ pub(crate) enum Load {
 #[derive(Debug)]
 pub(crate) struct Suite {
     pub(crate) name: &'static str,
-    /// How long it takes on two cores of an AMD EPYC, without building the tests. Split a suite that needs more than 25.
+    /// About how long it takes on two cores of an AMD EPYC, without building the tests. Split a suite that needs more than 25.
     pub(crate) minutes: u32,
     pub(crate) work: Work,
     pub(crate) load: Load,
@@ -125,7 +125,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "lints",
-        minutes: 6,
+        minutes: 4,
         work: Work::Lints,
         sources: &[CODE, "tools/xtask/", "docs/formats/openapi.json"],
         needs: &[Need::PageTools],
@@ -151,7 +151,7 @@ pub(crate) const SUITES: &[Suite] = &[
     // The empty selector takes all tests that no other suite has.
     Suite {
         name: "nodes",
-        minutes: 10,
+        minutes: 5,
         tests: &[
             "",
             "unibody-control disks::format::tests::a_file_system_is_refused",
@@ -170,7 +170,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "clusters",
-        minutes: 12,
+        minutes: 7,
         tests: &[
             "unibody-tools::program chaos::",
             "unibody-tools::program cluster::",
@@ -182,7 +182,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "guests",
-        minutes: 9,
+        minutes: 6,
         tests: &[
             "unibody-tools::program cluster::guest::",
             "unibody-tools::program guest::",
@@ -196,26 +196,26 @@ pub(crate) const SUITES: &[Suite] = &[
     // All other suites build with the features for tests.
     Suite {
         name: "shipped",
-        minutes: 6,
+        minutes: 5,
         work: Work::Demo,
         ..SUITE
     },
     Suite {
         name: "seeds-node",
-        minutes: 10,
+        minutes: 13,
         tests: &["unibody-dataplane store::tests::crash::crashes_and_closes_over_many_boots"],
         again: &["unibody-tests::sim node", "unibody-tests::sim salvage::"],
         ..SEEDS
     },
     Suite {
         name: "seeds-cluster",
-        minutes: 10,
+        minutes: 6,
         again: &["unibody-tests::sim cluster"],
         ..SEEDS
     },
     Suite {
         name: "slow-nodes",
-        minutes: 12,
+        minutes: 8,
         tests: &[
             "unibody-tools::program cluster::coded::a_guest_moves",
             "unibody-tools::program cluster::coded::columns_are_balanced",
@@ -257,7 +257,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "linux",
-        minutes: 12,
+        minutes: 6,
         tests: &[
             "unibody-tools::program cluster::disaster::linux::",
             "unibody-tools::program cluster::drills::a_guest_whose_memory",
@@ -280,7 +280,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "page",
-        minutes: 10,
+        minutes: 6,
         again: &["unibody-tools::program web::the_page"],
         sources: &["tools/web/", "control/src/api/", "control/client/"],
         load: Load::Guests,
@@ -379,7 +379,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "benches",
-        minutes: 6,
+        minutes: 5,
         tests: &["unibody-benches::bench/"],
         sources: &["benches/", "tests/harness/"],
         load: Load::Guests,
