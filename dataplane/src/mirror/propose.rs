@@ -42,7 +42,8 @@ impl Mirror {
         let may = |change: ChangeKind| match self.phase {
             Phase::Draining => matches!(change, ChangeKind::Stale { .. } | ChangeKind::First),
             // Record new boots only after any power loss has been reported. Once they are recorded, the next owner can
-            // not detect the loss.
+            // not detect the loss. A promotion records a boot too.
+            Phase::Attaching if change == ChangeKind::Promote => !self.power_lost,
             Phase::Attaching => change != ChangeKind::Renew,
             _ => true,
         };

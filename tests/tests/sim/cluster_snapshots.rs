@@ -29,6 +29,10 @@ fn seeds() {
 fn regressions() {
     CLUSTER.regressions(&[
         (
+            1_000_877,
+            "a promotion during the attach hid a power loss from the next owner",
+        ),
+        (
             157,
             "a superblock that was torn while its format was raised counted as damage",
         ),
