@@ -21,6 +21,11 @@ fn seeds() {
 }
 
 #[test]
+fn regressions() {
+    CLUSTER.regressions(&[(654, "a hurried attach dropped the only replica without rot")]);
+}
+
+#[test]
 #[ignore = "replays the seed in UNIBODY_SEED"]
 fn replay() {
     CLUSTER.replay();
