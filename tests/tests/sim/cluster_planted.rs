@@ -26,11 +26,11 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::AckBeforeCommit, 120, 7),
     (Bug::AckAtFirst, 120, 7),
     (Bug::KeepByChecksum, 120, 7),
-    (Bug::SettleByChecksum, 400, 97),
+    (Bug::SettleByChecksum, 400, 325),
     (Bug::SkipSeal, 120, 4),
     (Bug::WritesIgnoreConflicts, 120, 0),
     (Bug::SkipReconcile, 120, 1),
-    (Bug::RebuildForgetsTrims, 120, 17),
+    (Bug::RebuildForgetsTrims, 120, 12),
     (Bug::RebuildWithoutLock, 120, 2),
     (Bug::ReadsIgnoreConflicts, 1000, 7),
     (Bug::PromoteWithoutCompare, 120, 0),
@@ -39,7 +39,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::OldBootIsSame, 120, 17),
     (Bug::PendingPromotionForgotten, 400, 0),
     (Bug::AckBeforeJournal, 400, 1),
-    (Bug::SkipDirtyMark, 120, 1),
+    (Bug::SkipDirtyMark, 120, 4),
     (Bug::FreeJournalEarly, 120, 0),
 ];
 
