@@ -14,8 +14,8 @@ use unibody_client::tasks::runner::{Assignment, Report};
 use unibody_client::tasks::{Source, VmDeletion, Work};
 use unibody_client::url::Url;
 use unibody_state::{
-    Attempt, Command, Named, RESULT_BYTES_MAX, Role, SCHEDULED_BACKUP, STANDBY_ROUND, Secret,
-    SnapshotCommand, State, Task, TaskOutcome, TaskState, TaskStep, Volume,
+    Attempt, Command, Named, RESULT_BYTES_MAX, Role, STANDBY_ROUND, Secret, SnapshotCommand, State, Task,
+    TaskOutcome, TaskState, TaskStep, Volume,
 };
 
 use super::{Running, attempt, choose_node, process};
@@ -209,12 +209,6 @@ async fn carry_out(handle: ClusterHandle, running: Sender<Running>, id: String, 
     running.send_modify(|running| drop(running.remove(&id)));
 }
 
-/// Whether a task is the run of a schedule that has ended.
-fn is_unscheduled(state: &State, task: &Task) -> bool {
-    task.order.kind == SCHEDULED_BACKUP
-        && matches!(Work::of(task), Some((Work::ScheduledBackup(order), _)) if state.backups.schedules.iter().all(|one| one.job != order.job || one.paused))
-}
-
 /// Whether a task is a round of a standby that has ended, or reads backups while its end waits. Its repository may hang.
 fn is_needless_round(state: &State, task: &Task) -> bool {
     let ends = |other: &Arc<Task>| {
@@ -269,10 +263,7 @@ pub(crate) async fn run(handle: ClusterHandle, running: Sender<Running>) {
         open.sort_by_key(|(id, task)| (!runners.contains_key(*id), task.number));
         let (known, mut counts) = (std::mem::take(&mut queues), [0; 4]);
         for (id, task) in open {
-            if task.node == handle.me
-                && !task.is_cancelled
-                && (is_unscheduled(&view.state, task) || is_needless_round(&view.state, task))
-            {
+            if task.node == handle.me && !task.is_cancelled && is_needless_round(&view.state, task) {
                 // The next round tries again.
                 handle
                     .propose(attempt(id, task.attempt).step(now(), TaskStep::Cancel))

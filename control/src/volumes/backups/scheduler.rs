@@ -11,7 +11,7 @@ use unibody_client::backups::BackupOrder;
 use unibody_client::calendar::Period;
 use unibody_state::{
     BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
-    FORMAT_WITH_BACKUP_RULES, NodeId, State,
+    FORMAT_WITH_BACKUP_RULES, NodeId, State, TaskStep,
 };
 
 use super::process::Process;
@@ -159,8 +159,13 @@ impl Scheduler {
                 process.input = None;
                 return process.take_outcome().is_none();
             }
-            // The node of a task cancels it.
-            _ if !is_wanted => return false,
+            // Only the scheduler cancels such a task. Otherwise a schedule that is set again at once would inherit the cancellation.
+            Stage::Task(id) if !is_wanted => {
+                // If this fails, the task stays open, and the next round finds it again.
+                leader.commit(tasks::step(id, now, TaskStep::Cancel)).ok();
+                return false;
+            }
+            Stage::Ended(_) if !is_wanted => return false,
             Stage::Process(process) => process.take_outcome(),
             Stage::Task(id) => {
                 let Some(task) = state.tasks.get(id) else {

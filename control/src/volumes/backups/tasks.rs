@@ -37,11 +37,14 @@ pub(super) fn submit(
         repeats: !prune,
         ..Work::ScheduledBackup(order.clone()).automatic(SCHEDULED_BACKUP, subject, title, *time)
     };
-    let attempt = Attempt {
-        task: id.clone(),
-        number: 0,
-    };
-    (id, attempt.step(*time, TaskStep::Submit(new.into(), node)))
+    let command = step(&id, *time, TaskStep::Submit(new.into(), node));
+    (id, command)
+}
+
+/// The command that submits or cancels a task. Neither depends on its attempt.
+pub(super) fn step(id: &str, time: u64, step: TaskStep) -> Command {
+    let task = id.into();
+    Attempt { task, number: 0 }.step(time, step)
 }
 
 /// The runs that have neither ended nor been cancelled, with the ids of their tasks.

@@ -298,14 +298,25 @@ fn the_outcome_of_a_removed_schedule_does_not_count_for_its_successor() {
     let mut world = World::new(["a", "", ""]);
     world.after(2);
     world.schedule('a', json!({}), json!({}));
-    world.steps(
-        'a',
-        [TaskStep::Cancel, TaskStep::End(TaskOutcome::failed("stopped"))],
-    );
-    world.after(2);
+    assert_eq!(world.after(2), [""; 3]);
     world.schedule('a', json!({ "daily": 1 }), json!({}));
     assert_eq!(world.after(2)[0], "a");
     assert_eq!((world.last(), world.events.len()), (None, 0));
+    assert_eq!(world.state.tasks.len(), 2);
+}
+
+#[test]
+fn the_run_of_a_removed_schedule_is_cancelled_also_by_a_new_leader_and_after_a_lost_commit() {
+    let mut world = World::new(["", "a", ""]);
+    world.after(2);
+    world.steps('a', []);
+    world.schedule('a', json!({}), json!({}));
+    world.leader = Scheduler::default();
+    world.commits = |_| false;
+    assert_eq!([world.after(2), world.after(2)], [["", "a", ""]; 2]);
+    world.commits = |_| true;
+    assert_eq!(world.after(2), [""; 3]);
+    assert!(!world.leader.has_work(&world.state, world.now));
 }
 
 #[test]
