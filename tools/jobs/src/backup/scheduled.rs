@@ -19,9 +19,9 @@ pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Resul
     caller.needs_cleanup();
     let repository = open_known(target, &job.location, caller)?;
     let stored = store(target, &repository, job, (Occasion::Schedule, false), caller)?;
-    // The operator may have asked for more backups meanwhile.
+    // The operator may have asked for more backups meanwhile, or the VM may have become a standby.
     let schedules = target.backup_settings()?.schedules;
-    let is_unpruned = match schedules.iter().find(|now| now.job == *job) {
+    let is_unpruned = match schedules.iter().find(|now| now.job == *job && !now.paused) {
         Some(schedule) => forget_old(&repository, schedule, &stored.backup).context(NOT_FREED)?,
         None => false,
     };
