@@ -135,6 +135,36 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
 }
 
+/// A promotion records the disk's power cycle. If this owner died after it, the next one would see no loss.
+#[test]
+fn no_replica_is_promoted_before_a_power_loss_is_reported() {
+    for power_lost in [false, true] {
+        let mut scene = Scene::attached_anew(&[&[1, 2], &[3]], &[1, 2, 3], Limits::default());
+        scene.pass(0, 2_000);
+        scene.disk_goes(2);
+        scene.config.generation.0 += 1;
+        let limits = Limits {
+            attach_wait_ms: 10_000,
+            ..Limits::default()
+        };
+        scene.mirror = Mirror::new(scene.config.clone(), limits);
+        scene.rebuilds = true;
+        scene.power_losses[0] += u128::from(power_lost);
+        [1, 2].iter().for_each(|&disk| scene.disk_comes(disk));
+        scene.mirror.attach(&mut scene.out);
+        scene.chunk(0);
+        scene.pass(0, 5_000);
+        assert_eq!(scene.mirror.phase(), Phase::Attaching);
+        let state = |scene: &Scene| scene.config.chunks[0][1].state;
+        let expected = [SlotState::InSync, SlotState::Rebuilding][usize::from(power_lost)];
+        assert_eq!(state(&scene), expected);
+        scene.disk_comes(3);
+        scene.pass(5_100, 7_000);
+        assert_eq!(scene.mirror.reported_loss, Some(power_lost));
+        assert_eq!(state(&scene), SlotState::InSync);
+    }
+}
+
 impl Scene {
     /// Like `attached_anew`, but the first disk has lost power if `power_lost` is set. One chunk is only on the third
     /// disk.

@@ -100,6 +100,23 @@ fn a_write_after_a_withdrawn_cut_goes_to_the_record_that_an_earlier_write_is_mak
     });
 }
 
+/// Otherwise a resync would copy the absence of the record, and the blocks beneath it would show again.
+#[test]
+fn a_corrupted_record_above_another_is_reported_as_lost() {
+    holds_without(Bug::MissingShowsOlder, || {
+        let mut rig = rig();
+        write_above(&mut rig, 1, 12);
+        assert_eq!(rig.ask(header(1, 12), Request::Flush), Reply::Done);
+        rig.close();
+        let second_record = rig.store.layout.page_at(0) as usize + codec::RECORD;
+        rig.disk.live[second_record + 60] ^= 1;
+        let (mut rig, report) = Rig::open(rig.disk, 2);
+        assert!(report.suspect);
+        assert!(matches!(rig.ask(header(1, 0), Request::Seal), Reply::Sealed(_)));
+        digest(&mut rig, 0).image.lost == BlockMask::MAX
+    });
+}
+
 #[test]
 fn a_clone_cannot_read_a_region_in_doubt() {
     holds_without(Bug::BaseReadInDoubt, || {
