@@ -242,9 +242,10 @@ fn scheduled_backups_go_on_beside_34ac7578_under_a_leader_of_either_version() {
             cluster.kill(node);
             cluster.restart_with(node, leads);
         }
-        let leader = unibody_harness::wait("a leader", || cluster.leader(1));
-        let owner = leader % 3 + 1;
+        let owner = 3;
+        // One of the others leads before the owner returns, and Raft keeps a leader that answers.
         cluster.kill(owner);
+        unibody_harness::wait("a leader", || cluster.leader(1).filter(|leader| *leader != owner));
         cluster.restart_with(owner, owns);
         cluster.run(owner, &["volume", "create", volume, "--size", "1M"]);
         stamps(&cluster.attach(owner, volume), "--fill", "1", "1M");
@@ -254,6 +255,7 @@ fn scheduled_backups_go_on_beside_34ac7578_under_a_leader_of_either_version() {
             settings["schedules"].as_array()?.last()?.get("last").cloned()
         });
         assert!(last["error"].is_null(), "{last}");
+        assert_ne!(cluster.leader(1), Some(owner));
         cluster.run(owner, &["backup", "verify", volume]);
     }
     let tasks = cluster.json(1, &words("task list"));
