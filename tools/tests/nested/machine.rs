@@ -17,8 +17,8 @@ use crate::nested::steps::FIRMWARE;
 /// The kernel's command line of the machine. Its second disk has the files of the test.
 const CMDLINE: &str = "root=/dev/vda1 rw console=ttyS0 panic=-1 loglevel=4 mitigations=off tsc=nowatchdog no_timer_check \
                        cryptomgr.notests init_on_alloc=0 FIRST=/bin/sh -- -c \"mount /dev/vdb /srv; exec sh /srv/init.sh\"";
-/// The machine's clock is so many times slower than the real one. At full speed timer interrupts take most of its time, and those
-/// of the guest's firmware make QEMU 7.2 to 11.1 abort. QEMU's own `-icount` does not do: with it the guest locks up now and then.
+/// The machine's clock is so many times slower than the real one. At full speed timer interrupts take most of its time.
+/// QEMU's own `-icount` is no alternative: with it the guest locks up now and then.
 const SLOWDOWN: u32 = 5;
 const CACHE: &str = env!("CARGO_TARGET_TMPDIR");
 /// What `init.sh` prints last, before a number.
@@ -33,11 +33,26 @@ fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> 
         .with_context(|| format!("{}: set {variable} to {what}", path.display()))
 }
 
-/// Adds the files of a test to `files` in this directory, and makes the third disk there.
-type Prepare = fn(&Path) -> Result<()>;
+/// What a test needs in the machine.
+#[derive(Clone, Copy)]
+pub(crate) struct Setup {
+    /// Adds the files of the test to `files` in this directory, and makes the third disk there.
+    prepare: fn(&Path) -> Result<()>,
+    slowdown: u32,
+}
 
-/// A node that has Debian's image, and the firmware.
-pub(crate) fn prepare_debian(dir: &Path) -> Result<()> {
+/// One node that has Debian's image, and the firmware.
+pub(crate) const DEBIAN: Setup = Setup {
+    prepare: prepare_debian,
+    slowdown: SLOWDOWN,
+};
+/// A small Linux, for three nodes. With the usual slowdown their periodic work would take half of the machine's time.
+pub(crate) const CLUSTER: Setup = Setup {
+    prepare: prepare_cluster,
+    slowdown: 2 * SLOWDOWN,
+};
+
+fn prepare_debian(dir: &Path) -> Result<()> {
     let firmware = named(
         "UNIBODY_FIRMWARE",
         Some(Path::new(FIRMWARE[1])),
@@ -55,8 +70,7 @@ pub(crate) fn prepare_debian(dir: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// A small Linux.
-pub(crate) fn prepare_moves(dir: &Path) -> Result<()> {
+fn prepare_cluster(dir: &Path) -> Result<()> {
     let files = dir.join("files");
     fs::copy(
         small_boot_files(&crate::guest::cache(), &files)?.0,
@@ -66,7 +80,7 @@ pub(crate) fn prepare_moves(dir: &Path) -> Result<()> {
 }
 
 /// Makes the disks `system.qcow2`, `files.raw` and `disk` in `dir`.
-fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) -> Result<()> {
+fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], setup: Setup) -> Result<()> {
     let (files, command) = (dir.join("files"), |program: &str| {
         let mut command = Command::new(program);
         command.current_dir(dir);
@@ -78,7 +92,7 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) 
         output(command("strip").arg("-o").arg(copy).arg(program))?;
     }
     fs::write(files.join("init.sh"), include_str!("init.sh"))?;
-    more(dir)?;
+    (setup.prepare)(dir)?;
     output(command("mke2fs").args(["-q", "-t", "ext4", "-d", "files", "files.raw", "6G"]))?;
     output(
         command("qemu-img")
@@ -91,16 +105,20 @@ fn prepare(dir: &Path, image: &Path, programs: &[(&str, &Path)], more: Prepare) 
 
 /// Makes the clock of a QEMU [`SLOWDOWN`] times slower.
 pub(crate) fn slow_clock(qemu: &mut Command) {
-    qemu.envs(fake_clock(&format!("+0 x{}", 1.0 / f64::from(SLOWDOWN))).unwrap());
+    slow_clock_by(qemu, SLOWDOWN);
 }
 
-fn boot(qemu: &Path, dir: &Path, image: &Path, test: &str) -> Result<Owned> {
+fn slow_clock_by(qemu: &mut Command, slowdown: u32) {
+    qemu.envs(fake_clock(&format!("+0 x{}", 1.0 / f64::from(slowdown))).unwrap());
+}
+
+fn boot(qemu: &Path, dir: &Path, image: &Path, test: &str, slowdown: u32) -> Result<Owned> {
     let moves = std::env::var("UNIBODY_MOVES").map_or(Ok(3u32), |text| text.parse())?;
     // The kernel passes these on as environment variables.
     let cmdline = format!("TEST={test} UNIBODY_MOVES={moves} {CMDLINE}");
     let mut command = Command::new(qemu);
     command.args(["-machine", "q35,accel=tcg", "-cpu", "max,-la57", "-m", "3G"]);
-    slow_clock(&mut command);
+    slow_clock_by(&mut command, slowdown);
     command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
     command.args(["-device", "virtio-rng-pci", "-append", &cmdline]);
     command.arg("-kernel").arg(image.with_file_name("vmlinuz"));
@@ -146,7 +164,7 @@ fn follow(mut qemu: Owned, log: File) -> Result<()> {
 }
 
 /// Runs the test in the machine whose name begins so.
-pub(crate) fn run(test: &str, more: Prepare) -> Result<()> {
+pub(crate) fn run(test: &str, setup: Setup) -> Result<()> {
     let vmm = named(
         "UNIBODY_CLOUD_HYPERVISOR",
         None,
@@ -173,9 +191,9 @@ pub(crate) fn run(test: &str, more: Prepare) -> Result<()> {
         ("cloud-hypervisor", &vmm),
         ("nested", &std::env::current_exe()?),
     ];
-    prepare(&dir, &image, &programs, more)?;
+    prepare(&dir, &image, &programs, setup)?;
     let log = File::create_new(dir.join("test.log"))?;
-    follow(boot(&qemu, &dir, &image, test)?, log).with_context(|| {
+    follow(boot(&qemu, &dir, &image, test, setup.slowdown)?, log).with_context(|| {
         let console = tail(&dir.join("console.log"));
         format!(
             "the machine's disks are in {}; its console:\n{console}",

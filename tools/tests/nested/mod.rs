@@ -13,7 +13,7 @@ use unibody_vmm_adapter::VmmKind;
 #[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
 fn debian_runs_under_cloud_hypervisor() -> anyhow::Result<()> {
     match std::env::var_os("UNIBODY_IN_MACHINE") {
-        None => machine::run("debian_runs", machine::prepare_debian),
+        None => machine::run("debian_runs", machine::DEBIAN),
         Some(_) => steps::run().inspect_err(|_| node::print_logs()),
     }
 }
@@ -21,7 +21,7 @@ fn debian_runs_under_cloud_hypervisor() -> anyhow::Result<()> {
 /// Runs a test of a cluster in the machine, which then has several nodes.
 fn with_moves(name: &str, test: fn(VmmKind)) -> anyhow::Result<()> {
     if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
-        return machine::run(name, machine::prepare_moves);
+        return machine::run(name, machine::CLUSTER);
     }
     let has_all =
         unibody_harness::can_run(VmmKind::CloudHypervisor) && unibody_harness::net::Net::new(1).is_some();

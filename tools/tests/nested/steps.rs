@@ -38,6 +38,15 @@ fn move_firmware(from: &str, to: &str) -> Result<()> {
     Ok(fs::remove_file(from)?)
 }
 
+/// Makes the firmware's timer tick every 100 ms instead of every 10. Its handler ends by writing CR8, and QEMU 7.2 to 11.1 abort if
+/// the next tick is pending by then. Linux uses no periodic timer.
+fn slow_firmware_timer() -> Result<()> {
+    Ok(fs::write(
+        "/sys/module/kvm/parameters/min_timer_period_us",
+        "100000",
+    )?)
+}
+
 /// Creates the VM without naming a VMM or a firmware.
 fn create() -> Result<()> {
     output(Command::new("ssh-keygen").args(["-t", "ed25519", "-N", "", "-f", "key"]))?;
@@ -229,6 +238,7 @@ fn lose_disks(node: &mut Node, console: &mut Console) -> Result<()> {
 
 pub(crate) fn run() -> Result<()> {
     move_firmware("CLOUDHV.fd", FIRMWARE[0])?;
+    slow_firmware_timer()?;
     let mut node = Node::start()?;
     create()?;
     let mut console = Console::open()?;
