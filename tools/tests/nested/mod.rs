@@ -9,13 +9,24 @@ mod steps;
 
 use unibody_vmm_adapter::VmmKind;
 
+/// Runs a test of a Debian guest in the machine, which then has one node.
+fn with_debian(name: &str, test: fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    match std::env::var_os("UNIBODY_IN_MACHINE") {
+        None => machine::run(name, machine::DEBIAN),
+        Some(_) => test().inspect_err(|_| node::print_logs()),
+    }
+}
+
 #[test]
 #[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
 fn debian_runs_under_cloud_hypervisor() -> anyhow::Result<()> {
-    match std::env::var_os("UNIBODY_IN_MACHINE") {
-        None => machine::run("debian_runs", machine::DEBIAN),
-        Some(_) => steps::run().inspect_err(|_| node::print_logs()),
-    }
+    with_debian("debian_runs", steps::restart_and_restore)
+}
+
+#[test]
+#[ignore = "it needs Cloud Hypervisor and takes long: run `cargo xtask test --nested`"]
+fn debian_swaps_its_vmm_and_recovers_from_lost_disks() -> anyhow::Result<()> {
+    with_debian("debian_swaps", steps::swap_and_lose_disks)
 }
 
 /// Runs a test of a cluster in the machine, which then has several nodes.

@@ -236,19 +236,28 @@ fn lose_disks(node: &mut Node, console: &mut Console) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn run() -> Result<()> {
+/// Boots the guest for the first time, and adds a volume. Also returns what the guest has then.
+fn begin() -> Result<(Node, Console, String)> {
     move_firmware("CLOUDHV.fd", FIRMWARE[0])?;
     slow_firmware_timer()?;
-    let mut node = Node::start()?;
+    let node = Node::start()?;
     create()?;
     let mut console = Console::open()?;
     booted(&mut console, CLOUD_HYPERVISOR)?;
     log_in(&mut console)?;
-    let identity = add_volume()?;
+    Ok((node, console, add_volume()?))
+}
+
+pub(crate) fn restart_and_restore() -> Result<()> {
+    let (mut node, mut console, identity) = begin()?;
     restart_node(&mut node, &mut console)?;
     check_first_boot(&identity)?;
     snapshot_and_restore(&mut console)?;
-    check_identity(&identity)?;
+    check_identity(&identity)
+}
+
+pub(crate) fn swap_and_lose_disks() -> Result<()> {
+    let (mut node, mut console, identity) = begin()?;
     swap(&mut console, "qemu")?;
     swap(&mut console, CLOUD_HYPERVISOR)?;
     check_identity(&identity)?;

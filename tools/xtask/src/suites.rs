@@ -87,6 +87,15 @@ const NESTED: Suite = Suite {
     needs: &[Need::CloudHypervisor, Need::Packages, Need::Debian("server")],
     ..SUITE
 };
+const NESTED_DEBIAN: Suite = Suite {
+    needs: &[
+        Need::CloudHypervisor,
+        Need::Packages,
+        Need::Debian("server"),
+        Need::Debian("cloud"),
+    ],
+    ..NESTED
+};
 
 /// The first is `cargo xtask test`.
 pub(crate) const SUITES: &[Suite] = &[
@@ -289,7 +298,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "debian",
-        minutes: 12,
+        minutes: 4,
         tests: &[
             "unibody-tools::program debian::",
             "unibody-tools::program vms::boot::the_debian_installer",
@@ -310,7 +319,7 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "foreign",
-        minutes: 12,
+        minutes: 9,
         tests: &[
             "unibody-tools::program debian::agent::",
             "unibody-tools::program debian::foreign::",
@@ -339,7 +348,7 @@ pub(crate) const SUITES: &[Suite] = &[
     // Its node runs in an emulated machine.
     Suite {
         name: "package",
-        minutes: 18,
+        minutes: 8,
         tests: &["unibody-tools::program debian::package::"],
         sources: &[
             "tools/packaging/",
@@ -387,37 +396,37 @@ pub(crate) const SUITES: &[Suite] = &[
     },
     Suite {
         name: "nested-debian",
-        minutes: 25,
+        minutes: 13,
         tests: &["unibody-tools::program nested::debian_runs"],
-        needs: &[
-            Need::CloudHypervisor,
-            Need::Packages,
-            Need::Debian("server"),
-            Need::Debian("cloud"),
-        ],
-        ..NESTED
+        ..NESTED_DEBIAN
+    },
+    Suite {
+        name: "nested-swap",
+        minutes: 14,
+        tests: &["unibody-tools::program nested::debian_swaps"],
+        ..NESTED_DEBIAN
     },
     Suite {
         name: "nested-moves",
-        minutes: 12,
+        minutes: 8,
         tests: &["unibody-tools::program nested::linux_moves"],
         ..NESTED
     },
     Suite {
         name: "nested-vhost-net",
-        minutes: 12,
+        minutes: 8,
         tests: &["unibody-tools::program nested::vhost_net"],
         ..NESTED
     },
     Suite {
         name: "nested-failover",
-        minutes: 12,
+        minutes: 9,
         tests: &["unibody-tools::program nested::linux_gives"],
         ..NESTED
     },
     Suite {
         name: "nested-drill",
-        minutes: 12,
+        minutes: 7,
         tests: &["unibody-tools::program nested::"],
         ..NESTED
     },
