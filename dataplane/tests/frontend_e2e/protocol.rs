@@ -428,6 +428,8 @@ fn configuration_cache_mode_and_resize() {
         (&now[20..24], now[24], now[32], &now[34..36]),
         (&[0, 2, 0, 0][..], 3, 1, &[4, 0][..])
     );
+    // Windows' driver has room for 16 ranges of a discard, and does not check that.
+    assert_eq!([&now[40..44], &now[52..56]], [16u32.to_le_bytes(); 2]);
     // Cloud Hypervisor up to 50.2 reads the same configuration at another offset.
     let other = frontend.get_config(0x100, 60, flags, &[0; 60]).unwrap().1;
     assert_eq!(other, now);

@@ -45,6 +45,10 @@ const F_VERSION_1: u64 = 1 << 32;
 
 /// Segments of data a request may have, as told to the driver.
 const SEG_MAX: u32 = 126;
+/// Ranges a discard may have, as told to the driver. Windows' `viostor` before 2026 passes this number on, but has room for only
+/// 16, and overwrites its own memory beyond that. Guests that an earlier version has started still send [`RANGES_MAX`].
+const RANGES_OFFERED: u32 = 16;
+const _: () = assert!(RANGES_OFFERED as usize <= RANGES_MAX);
 /// Largest device configuration that vhost-user can carry, bytes.
 const CONFIG_MAX: usize = 256;
 /// Where the cache mode is in the configuration.
@@ -150,10 +154,10 @@ impl Session {
         put(CONFIG_WCE_AT, &[u8::from(self.shared.write_back())]);
         put(34, &self.shared.config.queues_max.to_le_bytes());
         put(36, &RANGE_SECTORS_MAX.to_le_bytes());
-        put(40, &(RANGES_MAX as u32).to_le_bytes());
+        put(40, &RANGES_OFFERED.to_le_bytes());
         put(44, &8u32.to_le_bytes());
         put(48, &RANGE_SECTORS_MAX.to_le_bytes());
-        put(52, &(RANGES_MAX as u32).to_le_bytes());
+        put(52, &RANGES_OFFERED.to_le_bytes());
         put(56, &[1]);
         space
     }
