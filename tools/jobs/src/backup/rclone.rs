@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use ureq::http::{Request, StatusCode};
 
 use super::location::Location;
-use super::storage::{DATA, Name, PARTIAL, Storage};
+use super::storage::{DATA, Name, PARTIAL, Storage, UPLOADS};
 use crate::caller::Caller;
 
 /// The variables of the environment that S3 needs, under the names that restic reads, and rclone's names for them.
@@ -314,9 +314,9 @@ impl Rclone {
         Some(why).filter(|why| !why.contains("directory not found"))
     }
 
-    fn rename(&self, (kind, from): Name<'_>, to: &str) -> Result<()> {
+    fn rename(&self, from: Name<'_>, to: Name<'_>) -> Result<()> {
         // Only restic's protocol knows that packs lie in groups.
-        let place = |name: &str| match kind {
+        let place = |(kind, name): Name<'_>| match kind {
             DATA => format!("{DATA}/{name:.2}/{name}"),
             _ => path((kind, name)),
         };
@@ -448,9 +448,10 @@ impl Storage for Rclone {
         if !self.renames {
             return self.send("POST", &path(file), None, content).map(drop);
         }
-        let partial = (file.0, &*format!("{}{PARTIAL}{:.8}", file.1, random_word()?));
+        let kind = if file.0 == DATA { UPLOADS } else { file.0 };
+        let partial = (kind, &*format!("{}{PARTIAL}{:.8}", file.1, random_word()?));
         let sent = self.send("POST", &path(partial), None, content);
-        let written = sent.and_then(|_| self.rename(partial, file.1));
+        let written = sent.and_then(|_| self.rename(partial, file));
         // If the partial file cannot be removed now, a prune removes it.
         written.inspect_err(|_| drop(self.remove(partial)))
     }

@@ -6,6 +6,8 @@ use anyhow::Result;
 pub(super) const CONFIG: &str = "config";
 /// The directory of packs.
 pub(super) const DATA: &str = "data";
+/// The directory of packs while rclone writes them. Its versions disagree on where a partial file in [`DATA`] belongs.
+pub(super) const UPLOADS: &str = "uploads";
 /// While a file is written, it has its name, this and a random word. restic ignores such files.
 pub(super) const PARTIAL: &str = "-unibody-";
 

@@ -51,19 +51,23 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
         std::fs::remove_file(file).unwrap();
     }
     // A file that a killed run has left is no part of the repository, and goes with the next prune.
-    let partial = scene
-        .place
-        .path("repository/index")
-        .join("1".repeat(64) + "-unibody-0");
-    std::fs::write(&partial, "torn").unwrap();
+    let partial = ["repository/index", "repository/uploads"]
+        .map(|dir| scene.place.path(dir).join("1".repeat(64) + "-unibody-0"));
+    partial
+        .iter()
+        .for_each(|file| std::fs::write(file, "torn").unwrap());
     forget_one_and_restore(&scene);
-    assert!(!partial.exists());
+    assert!(!partial.iter().any(|file| file.exists()));
     let written: Vec<_> = lines
         .try_iter()
         .filter(|line| line.contains("OpenFile: flags=") && line.contains("O_CREATE"))
         .collect();
+    // From version 1.75.2 on, rclone would put a partial pack in `data` itself.
     assert!(
-        written.len() > 5 && written.iter().all(|line| line.contains("-unibody-")),
+        written.len() > 5
+            && written
+                .iter()
+                .all(|line| line.contains("-unibody-") && !line.contains("/data/")),
         "{written:#?}"
     );
     scene.repository = scene.place.str("repository");

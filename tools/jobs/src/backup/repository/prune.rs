@@ -10,7 +10,7 @@ use rustic_core::{FileType, LimitOption, PruneOptions};
 use super::Repository;
 use super::lock::{Attempt, Lock};
 use super::mend::packs_in;
-use crate::backup::storage::PARTIAL;
+use crate::backup::storage::{PARTIAL, UPLOADS};
 
 /// If `rustic_core` cannot read a tree, it returns the error, and its other threads that load trees panic. That would abort
 /// the program. Nobody waits for these threads, so they are put to sleep instead.
@@ -41,7 +41,8 @@ impl Repository {
                 return Err(why.context("the repository can not be locked: if it is full, forget a backup"));
             }
         };
-        for kind in [FileType::Pack, FileType::Index, FileType::Snapshot].map(FileType::dirname) {
+        let kinds = [FileType::Pack, FileType::Index, FileType::Snapshot].map(FileType::dirname);
+        for kind in kinds.into_iter().chain([UPLOADS]) {
             for (name, _) in self.backend.storage.list(kind)? {
                 if name.contains(PARTIAL) {
                     self.backend.storage.remove((kind, &name))?;
