@@ -1,7 +1,7 @@
 //! The requests about the repositories and schedules of backups that a node keeps.
 
 use serde::{Deserialize, Serialize};
-use unibody_state::{BackupJob, BackupRepository, BackupRule, BackupSchedule, Retention, Timing};
+use unibody_state::{BackupJob, BackupRepository, BackupRule, BackupSchedule, Retention, Timing, Track};
 use utoipa::ToSchema;
 
 /// Says that a scheduled run could not prune beside another program. A process prints it, and a task's result has it as a key.
@@ -35,6 +35,10 @@ pub enum BackupRequest {
     Schedule(NewBackupSchedule),
     /// Set the rule for all VMs.
     Rule(BackupRule),
+    /// Answer: a [`Site`](crate::ancestry::Site), with the VM and the volume of this name, or with all.
+    Site(Option<String>),
+    /// Change the ancestry of a VM or volume.
+    Track(Box<Track>),
 }
 
 /// A schedule to set.

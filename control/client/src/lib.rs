@@ -5,6 +5,7 @@
 //! * `socket`: the protocol of the control socket of a node by itself
 //! * `status` (with `counters` and `backlog`), `usage`, `snapshots`, `backups`, `replicas`, `layout`: what both kinds of node share
 //! * `room`: how much data the disks can still take; `calendar`: when a schedule of backups runs, and which it keeps
+//! * `ancestry`: whose a backup is, and which is the current one
 //! * `connection`, `tls`: the token, the certificates, and connections to the API
 //! * `definition`, `vm_control`: the definition of a VM, and actions on it; `variables`: what a node asks of a worker
 //! * `text`: input that people write, and sizes as they read them; `guest_password`: its hash
@@ -13,6 +14,7 @@
 
 pub mod access;
 pub mod alerts;
+pub mod ancestry;
 pub mod api;
 pub mod backlog;
 pub mod backups;

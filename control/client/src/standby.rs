@@ -1,9 +1,8 @@
-//! Standbys: their status, the work of their tasks, and which backup they follow.
+//! Standbys: their status, and the work of their tasks.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_state::Standby;
 use utoipa::ToSchema;
 
 /// A copy of another site's VM.
@@ -74,10 +73,11 @@ pub struct StandbyWork {
     pub timeout: Option<u64>,
     /// For `follow`: the number of copies of new volumes.
     pub mirror: Option<u32>,
-    /// For `follow`: a stopped VM with this name becomes the standby, or the standby follows a third site.
+    /// For `follow`: a stopped VM with this name becomes the standby, or the standby follows another branch.
     #[serde(default)]
     pub replace: bool,
-    /// For `fail-over`: the other site has not handed the VM over, and does not run it. For `remove`: do not use the repository.
+    /// For `fail-over`: the other site has not handed the VM over, and does not run it. For `hand-over`: do not ask whether another
+    /// site is ready. For `follow`: overwrite the standby with another VM. For `remove`: keep the VM even if another site may have it.
     #[serde(default)]
     pub force: bool,
     /// For `test` and `fail-over`: this site's network for each of the other's.
@@ -88,96 +88,4 @@ pub struct StandbyWork {
     /// For `remove`: delete the volumes too.
     #[serde(default)]
     pub volumes: bool,
-}
-
-/// What a standby needs to know of a backup in a listing.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Listed {
-    /// Its identity.
-    pub id: String,
-    /// Its VM or volume.
-    pub name: String,
-    /// Whether that is a VM.
-    pub vm: bool,
-    /// Seconds since 1970.
-    pub time: u64,
-    /// The cluster that has made it, if that is known.
-    pub site: Option<String>,
-    /// By this backup that cluster has taken the VM over.
-    pub taken_over: bool,
-    /// A later backup has a larger number.
-    pub order: i64,
-}
-
-/// The position of the backup that a standby of the site `here` should have. `all` is oldest first.
-///
-/// It is the newest of the site that the standby follows, or of one that has taken the VM over since. It is never older than the
-/// present one, or than the last time that this site took the VM over.
-pub fn wanted(name: &str, standby: &Standby, here: Option<&str>, all: &[Listed]) -> Option<usize> {
-    let (point, is_here) = (standby.point.as_ref(), |site: Option<&str>| {
-        site.is_some() && site == here
-    });
-    let applied = point.and_then(|point| point.backup.as_ref());
-    let mut found = all.iter().position(|one| Some(&one.id) == applied);
-    // The clocks of two sites may differ, so times count only once the applied backup is forgotten.
-    let earliest = point
-        .filter(|_| applied.is_some() && found.is_none())
-        .map_or(0, |point| point.time);
-    let mut source = point.and_then(|point| point.site.as_deref());
-    let later = all.iter().enumerate().skip(found.map_or(0, |at| at + 1));
-    for (at, one) in later.filter(|(_, one)| one.vm && one.name == name && one.time >= earliest) {
-        let site = one.site.as_deref();
-        if is_here(site) {
-            found = found.filter(|_| applied.is_some() || !one.taken_over);
-        } else if one.taken_over {
-            // A new standby cannot rule out a forced failover since then.
-            (found, source) = (Some(at), applied.and(site).or(source));
-        } else if source.is_none() || site == source || is_here(source) && site.is_some() {
-            found = Some(at);
-        }
-    }
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{from_value, json};
-
-    use super::*;
-
-    /// A backup is the letter of its site, in capitals for a takeover, or `?`. This site is `h`.
-    #[test]
-    fn a_standby_follows_one_site_and_never_goes_back() {
-        for (backups, point, expected) in [
-            ("?abh", None, Some(2)),
-            ("aab", Some((Some("0"), "a")), Some(1)),
-            ("aBba", Some((Some("0"), "a")), Some(2)),
-            ("ah", Some((Some("1"), "h")), Some(1)),
-            ("hBc", Some((Some("0"), "h")), Some(1)),
-            ("aH", Some((Some("0"), "a")), Some(0)),
-            ("aa", Some((Some("forgotten"), "a")), None),
-            ("aaa", Some((Some("forgotten"), "a")), Some(2)),
-            ("?h", Some((None, "h")), None),
-            ("AaHh", Some((None, "h")), None),
-            ("AaHhb", Some((None, "h")), Some(4)),
-        ] {
-            let listed = |(at, site): (usize, char)| Listed {
-                id: at.to_string(),
-                name: "web".into(),
-                vm: true,
-                time: at as u64,
-                site: (site != '?').then(|| site.to_lowercase().to_string()),
-                taken_over: site.is_uppercase(),
-                order: at as i64,
-            };
-            let point = point.map(|(backup, site)| json!({ "backup": backup, "site": site, "time": 2, "definition": "", "snapshots": {} }));
-            let standby = json!({ "settings": { "repository": "", "lag_max": 0 }, "point": point, "volumes": [], "is_leaving": false });
-            let all = Vec::from_iter(backups.char_indices().map(listed));
-            assert_eq!(
-                wanted("web", &from_value(standby).unwrap(), Some("h"), &all),
-                expected,
-                "{backups}"
-            );
-        }
-    }
 }

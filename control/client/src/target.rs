@@ -432,6 +432,11 @@ impl Target {
             BackupRequest::Disconnect(location) => client.delete(&repository(location)),
             BackupRequest::Schedule(new) => client.put("/v1/backups/schedules", new),
             BackupRequest::Rule(new) => client.put("/v1/backups/rules", new),
+            BackupRequest::Site(None) => client.get("/v1/backups/subjects"),
+            BackupRequest::Site(Some(name)) => {
+                client.get(&format!("/v1/backups/subjects?name={}", segment(name)))
+            }
+            BackupRequest::Track(track) => client.put("/v1/backups/subjects", track),
         }?;
         Ok(serde_json::from_value(answer)?)
     }
@@ -491,6 +496,16 @@ impl Target {
     /// The repositories and schedules of backups.
     pub fn backup_settings(&self) -> Result<BackupSettings> {
         self.ask_about_backups(BackupRequest::Settings)
+    }
+
+    /// Where the backups of all VMs and volumes continue, or of those with one name.
+    pub fn backup_site(&self, name: Option<&str>) -> Result<crate::ancestry::Site> {
+        self.ask_about_backups(BackupRequest::Site(name.map(str::to_owned)))
+    }
+
+    /// Changes the ancestry of a VM or volume.
+    pub fn track_backups(&self, track: unibody_state::Track) -> Result<()> {
+        self.ask_about_backups(BackupRequest::Track(track.into()))
     }
 
     /// The node's copy of the secrets of a repository.

@@ -10,7 +10,7 @@ use unibody_state::{BackupSchedule, FULL_PERCENT, State};
 
 use crate::access::certificates;
 use crate::unprotected::some_of;
-use crate::volumes::backups::is_overdue;
+use crate::volumes::backups::{copies, is_overdue};
 
 /// The kinds that alerts treat differently from others.
 pub(crate) const MAINTENANCE: &str = "node-maintenance";
@@ -465,9 +465,11 @@ fn of_backups(state: &State, now: u64) -> Option<Condition> {
     ))
 }
 
-/// The conditions of certificates, of ledgers and of alerts themselves. The status has them among its warnings.
+/// The conditions of certificates, of ledgers, of second copies and of alerts themselves. The status has them among its warnings.
 pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
     let (mut all, outside) = (Vec::new(), certificates::outside(state));
+    let concerns = copies::concerns(state).into_iter();
+    all.extend(concerns.map(|one| condition(one.kind, one.severity, "", one.title, one.text)));
     if state.recovery.is_outdated {
         all.push(condition(
             "ledgers",

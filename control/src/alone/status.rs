@@ -102,6 +102,10 @@ impl Alone {
             &state.backups,
             crate::clock::now(),
         ));
+        let concerns = crate::volumes::backups::copies::concerns(state).into_iter();
+        status
+            .notices
+            .extend(concerns.map(|one| format!("{}: {}", one.title, one.text)));
         status
             .notices
             .extend(crate::alerts::conditions::backlog_warnings(status.volumes.iter()));

@@ -2,11 +2,13 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use serde::Deserialize;
 use serde_json::Value;
+use unibody_client::ancestry::Site;
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
-use unibody_state::{BackupRepository, BackupRule};
+use unibody_state::{BackupRepository, BackupRule, Track};
 
-use super::extract::{JsonBody, Path};
+use super::extract::{JsonBody, Path, Query};
 use super::{Api, Done, Reply};
 use crate::volumes::backups::perform;
 
@@ -58,4 +60,24 @@ pub(super) async fn schedule_backups(
 #[utoipa::path(put, path = "/v1/backups/rules", request_body = BackupRule, responses((status = 204)))]
 pub(super) async fn set_backup_rule(State(api): State<Api>, JsonBody(rule): JsonBody<BackupRule>) -> Done {
     done(api, BackupRequest::Rule(rule)).await
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Named {
+    name: Option<String>,
+}
+
+/// The identities by which backups know this cluster's VMs and volumes, and the branches on which their backups continue.
+#[utoipa::path(get, path = "/v1/backups/subjects",
+    params(("name" = Option<String>, Query, description = "Only the VM and the volume with this name.")),
+    responses((status = 200, body = Site)))]
+pub(super) async fn backup_subjects(State(api): State<Api>, Query(named): Query<Named>) -> Reply<Value> {
+    answer(api, BackupRequest::Site(named.name)).await
+}
+
+/// Changes the ancestry of a VM or volume. Backups, restores and failovers do this.
+#[utoipa::path(put, path = "/v1/backups/subjects", request_body = Track, responses((status = 204)))]
+pub(super) async fn track_backups(State(api): State<Api>, JsonBody(track): JsonBody<Track>) -> Done {
+    done(api, BackupRequest::Track(track.into())).await
 }

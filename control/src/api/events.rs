@@ -351,6 +351,7 @@ fn wording(method: &str, path: &str) -> String {
         ("PUT", ["backups", "repositories"]) => "set up a backup repository".into(),
         ("DELETE", ["backups", "repositories", name]) => format!("remove the backup repository {name}"),
         (_, ["backups", "schedules"]) => "schedule backups".into(),
+        (_, ["backups", "subjects"]) => "record the ancestry of a backup".into(),
         (_, ["backups", "rules"]) => "schedule backups of all VMs".into(),
         (_, ["schedules", kind, name]) => format!("schedule snapshots of {}", subject(kind, name)),
         (_, ["snapshots", kind, name]) => format!("take a snapshot of {}", subject(kind, name)),

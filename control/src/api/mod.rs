@@ -212,6 +212,7 @@ pub fn fuzz_body(bytes: &[u8]) {
     body::<unibody_vmm_adapter::VmSpec>(bytes);
     body::<unibody_state::ShutdownOrder>(bytes);
     body::<unibody_state::StandbyCommand>(bytes);
+    body::<unibody_state::Track>(bytes);
     body::<LocalRequest>(bytes);
 }
 

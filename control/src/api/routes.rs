@@ -50,7 +50,8 @@ routes! {
         sessions::accept_invitation, sessions::log_in,
     ],
     Need::Role(Viewer) => [
-        alerts::alert_settings, alerts::conditions, backups::backup_settings, balancer::advice,
+        alerts::alert_settings, alerts::conditions, backups::backup_settings, backups::backup_subjects,
+        balancer::advice,
         certificates::list_certificates, data::list_backups, devices::devices, drills::drill, events::events,
         history::history, live::live, metrics::metrics, moves::last_move, networks::list_networks, openapi,
         recovery::shutdown, replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
@@ -76,7 +77,7 @@ routes! {
         vms::rename_vm,
     ],
     Need::RoleOrTask(Admin) => [
-        backups::repository_secrets, volumes::attach_volume, vms::mark_restore,
+        backups::repository_secrets, backups::track_backups, volumes::attach_volume, vms::mark_restore,
     ],
     Need::Role(Admin) => [
         activity::activity, alerts::acknowledge, alerts::remove_receiver, alerts::set_alert_delay,

@@ -349,7 +349,7 @@ pub(super) async fn limit_vm(
     Ok(Json(limit.into()))
 }
 
-/// Renames a stopped VM. Its volumes and its earlier backups keep their names.
+/// Renames a stopped VM. Its volumes keep their names, and it keeps its backups.
 #[utoipa::path(post, path = "/v1/vms/{name}/rename", params(("name" = String, Path)), request_body = Renaming, responses((status = 204)))]
 pub(super) async fn rename_vm(
     State(api): State<Api>,

@@ -1,7 +1,9 @@
 //! The part that nodes have in backups: they keep repositories and schedules, and start the runs that are due.
 //!
 //! * `scheduler`: starts the runs and records their outcomes; `tasks`, `process`: the two forms of a run
+//! * `copies`: reports VMs and volumes that are, or may be, in use at two sites
 
+pub(crate) mod copies;
 mod process;
 mod scheduler;
 mod tasks;
@@ -10,6 +12,7 @@ mod tests;
 
 pub(crate) use scheduler::{SILENCE_MAX, Scheduler, Servers};
 use serde_json::{Value, json};
+use unibody_client::ancestry::Site;
 use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{
@@ -32,7 +35,8 @@ type Outcome = Result<bool, String>;
 
 /// Carries out a request, and returns its answer.
 pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<Value, Failed> {
-    let backups = &any_node.state()?.backups;
+    let state = any_node.state()?;
+    let backups = &state.backups;
     let command = match request {
         BackupRequest::Settings => {
             let repositories = backups.repositories.iter();
@@ -42,6 +46,11 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<
                 rules: backups.rules.clone(),
             }));
         }
+        BackupRequest::Site(name) => {
+            let is_wanted = |one: &str| name.as_ref().is_none_or(|name| name == one);
+            return Ok(json!(Site::of(&state, is_wanted)));
+        }
+        BackupRequest::Track(track) => BackupCommand::Track(track),
         BackupRequest::Secrets(location) => return Ok(json!(backups.repository(&location)?)),
         BackupRequest::Connect(repository) => BackupCommand::Connect(repository),
         BackupRequest::Disconnect(location) => BackupCommand::Disconnect(location),

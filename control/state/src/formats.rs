@@ -50,13 +50,15 @@ pub const FORMAT_WITH_BACKUP_RULES: u32 = 21;
 pub const FORMAT_WITH_RECOVERY: u32 = 22;
 /// The first format with imported hardware, TPMs, tags, protection, renaming, restores in place, and the formats of alerts.
 pub const FORMAT_WITH_GUESTS: u32 = 23;
+/// The first format with the ancestry of backups, in which standbys are renamed, and adjacent skipped numbers are one range.
+pub const FORMAT_WITH_ANCESTRY: u32 = 24;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 23;
+pub const FORMAT: u32 = 24;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {
@@ -74,7 +76,8 @@ impl Command {
             Command::Alerts(super::AlertCommand::Set(_, channel)) if channel.has_options() => {
                 FORMAT_WITH_GUESTS
             }
-            Command::Shutdown(_) | Command::Recovery(_) | Command::Standby(..) => FORMAT_WITH_RECOVERY,
+            Command::Standby(_, command) => command.format(),
+            Command::Shutdown(_) | Command::Recovery(_) => FORMAT_WITH_RECOVERY,
             Command::LimitVm { .. } => FORMAT_WITH_FILTERS,
             Command::DefineVm(define)
                 if define

@@ -58,8 +58,9 @@ pub use formats::*;
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};
 pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
 pub use recovery::backups::{
-    BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BackupCommand, BackupJob, BackupRepository, BackupRule, BackupRun,
-    BackupSchedule, Backups, Retention, Timing,
+    ANCESTRY_ID_DIGITS, Ancestry, BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BRANCHES_MAX, BackupCommand,
+    BackupJob, BackupRepository, BackupRule, BackupRun, BackupSchedule, Backups, Findings, Place, Retention,
+    Timing, Track, Tracking,
 };
 pub use recovery::delta::Delta;
 pub use recovery::older::{AbsentDisk, OlderDisk};

@@ -207,7 +207,7 @@ pub(super) fn run(args: RescueArgs, out: Out) -> Result<()> {
                 format!("unibody node run --dir {dir}")
             };
             format!(
-                "Node {node} is rescued. Start it with `{start}`. The VMs start when all rescued nodes run."
+                "Node {node} is rescued. Start it with `{start}`. The VMs start when all rescued nodes run. Unless this is a practice, then run `unibody backup claim`."
             )
         }
         None => {

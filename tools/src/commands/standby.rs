@@ -54,9 +54,12 @@ enum StandbyCommand {
         /// Number of copies of new volumes, 1 to 3 [default: as at the other site].
         #[arg(long)]
         mirror: Option<u32>,
-        /// Make this site's stopped VM of that name the standby. A snapshot keeps its disks. For a standby: follow a third site.
+        /// Make this site's stopped VM of that name the standby. A snapshot keeps its disks. For a standby: follow another branch.
         #[arg(long)]
         replace: bool,
+        /// With --replace: also if the backups are of another VM with that name.
+        #[arg(long, requires = "replace")]
+        force: bool,
     },
     /// List the standbys and their lag.
     #[command(visible_alias = "ls")]
@@ -83,12 +86,15 @@ enum StandbyCommand {
         /// Seconds that the guest has to shut down before it is killed [default: 300].
         #[arg(long, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
         timeout: Option<u64>,
+        /// Shut it down even if no other site has shown that it follows the VM and has room for it.
+        #[arg(long)]
+        force: bool,
     },
     /// Start the VM at this site, after the other one has handed it over.
     FailOver {
         #[command(flatten)]
         vm: Subject,
-        /// The other site is lost, and does not run the VM. Start from the last backup that was applied, without the repository.
+        /// The other site is lost, and does not run the VM. Start from the newest backup that is in reach.
         #[arg(long)]
         force: bool,
         /// Connect the NICs in the network OLD to NEW. Can be repeated.
@@ -102,7 +108,7 @@ enum StandbyCommand {
         /// Delete the volumes too.
         #[arg(long)]
         volumes: bool,
-        /// Do not take back a handover in the repository.
+        /// Keep this site's VM even if its handover cannot be taken back.
         #[arg(long)]
         force: bool,
     },
@@ -206,9 +212,10 @@ pub(crate) fn run(args: StandbyArgs, out: Out) -> Result<()> {
             following,
             mirror,
             replace,
+            force,
         } => {
             following.apply(&mut work, &client, out)?;
-            (work.mirror, work.replace) = (mirror, replace);
+            (work.mirror, work.replace, work.force) = (mirror, replace, force);
             (StandbyAction::Follow, vm)
         }
         StandbyCommand::Sync(vm) => (StandbyAction::Sync, vm),
@@ -220,8 +227,9 @@ pub(crate) fn run(args: StandbyArgs, out: Out) -> Result<()> {
             vm,
             following,
             timeout,
+            force,
         } => {
-            work.timeout = timeout;
+            (work.timeout, work.force) = (timeout, force);
             following.apply(&mut work, &client, out)?;
             (StandbyAction::HandOver, vm)
         }

@@ -82,6 +82,7 @@ pub(super) fn play(dir: &Path, cores: &[usize], story: &Story) -> Result<()> {
         name: VMS[0].into(),
         volume: false,
         full: false,
+        claim: false,
     }
     .run(&target, &Caller::default())?;
     let _load = Load::start(

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use unibody_harness::{Plan, Signal, can_run, program_path, run, stamps, words};
+use unibody_harness::{Cluster, Plan, Signal, can_run, each, program_path, run, stamps, words};
 use unibody_vmm_adapter::{VmmKind, guest};
 
 use super::load::Load;
@@ -259,6 +259,71 @@ fn scheduled_backups_go_on_beside_34ac7578_under_a_leader_of_either_version() {
         cluster.run(owner, &["backup", "verify", volume]);
     }
     let tasks = cluster.json(1, &words("task list"));
-    let runs = unibody_harness::each(&tasks).filter(|task| task["kind"] == "scheduled-backup");
+    let runs = each(&tasks).filter(|task| task["kind"] == "scheduled-backup");
     assert_eq!(runs.count(), 2, "{tasks}");
+}
+
+#[test]
+fn the_backups_and_standbys_of_34ac7578_stay_those_of_their_vms() {
+    let Some(old) = release("34ac7578") else {
+        return eprintln!("SKIPPED the backups of 0.4.0: they need 34ac7578 in UNIBODY_RELEASES");
+    };
+    let [mut first, mut second] = [1, 1].map(|nodes| {
+        let plan = Plan {
+            program: Some(old.clone()),
+            ..Plan::with(&[])
+        };
+        plan.start(nodes, nodes)
+    });
+    first.share_repository(&second);
+    // These tasks run the node's program.
+    let run_schedules = |site: &Cluster, last: &str| {
+        for name in ["web", "data"] {
+            site.run(1, &["backup", "schedule", name, "--every=7d", "--last", last]);
+        }
+        unibody_harness::wait("the schedules have run", || {
+            let settings = site.json(1, &words("backup schedule"));
+            each(&settings["schedules"])
+                .all(|one| one["last"].is_object())
+                .then_some(())
+        });
+        for name in ["web", "data"] {
+            site.run(1, &["backup", "schedule", name, "--off"]);
+        }
+        Vec::from_iter(each(&site.json(1, &words("backup list"))).map(|one| one["id"].clone()))
+    };
+    let create = |site: &Cluster| {
+        site.run(
+            1,
+            &words("vm create web --disk 4M --mirror 1 --memory 64M --network none --no-start"),
+        );
+        site.run(1, &words("volume create data --size 4M --mirror 1"));
+    };
+    create(&first);
+    let deleted = run_schedules(&first, "9");
+    first.run(1, &words("vm delete web --volumes --snapshots"));
+    first.run(1, &words("volume delete data --snapshots"));
+    create(&first);
+    let released = run_schedules(&first, "9");
+    assert_eq!((deleted.len(), released.len()), (2, 4));
+    second.run(1, &words("standby follow web"));
+
+    for site in [&mut first, &mut second] {
+        site.kill(1);
+        site.restart_with(1, &program_path());
+        site.wait(1, "the format is raised", |status| {
+            status["format"] == unibody_state::FORMAT
+        });
+    }
+    let restored = first.json(1, &words("backup restore web --replace"));
+    assert!(released[2..].contains(&restored["backup"]["id"]));
+    let now = run_schedules(&first, "1");
+    assert_eq!((now.len(), &now[..2]), (4, &deleted[..]));
+    assert!(now[2..].iter().all(|id| !released.contains(id)));
+    assert!(now[2..].contains(&second.json(1, &words("standby sync web"))["backup"]["id"]));
+    let alerts = first.run(1, &words("alert list"));
+    assert!(
+        !alerts.contains("another site") && !alerts.contains("a copy"),
+        "{alerts}"
+    );
 }

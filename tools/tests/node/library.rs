@@ -66,6 +66,7 @@ fn jobs_report_their_progress() {
         name: "v".into(),
         volume: false,
         full: false,
+        claim: false,
     };
     assert!(!format!("{backup:?}").contains("secret"));
     backup.run(&target, &caller).unwrap();
@@ -80,6 +81,7 @@ fn jobs_report_their_progress() {
         socket: Some(place.path("w.sock")),
         salvage: false,
         replace: false,
+        force: false,
     };
     assert_eq!(restore.run(&target, &caller).unwrap().volumes, ["w"]);
     assert!(content(&place, &target, "w") == image);

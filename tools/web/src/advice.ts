@@ -9,6 +9,7 @@ const PLACES: Record<string, string> = {
   'backup list': 'Backups',
   'backup schedule': 'Backups',
   'backup run': 'VMs › $1 › Back up',
+  'backup claim': 'Settings › Repositories › Claim',
   'backup verify': 'Backups › Verify',
   'backup forget': 'Backups › Delete',
   'backup prune': 'Settings › Repositories › Free space',

@@ -26,6 +26,10 @@ export interface Backup {
   data: number;
   added: number;
   repository: string;
+  /** The present name of its VM or volume, if this cluster has that. */
+  belongs_to?: string;
+  /** No schedule will forget it. */
+  orphaned?: boolean;
 }
 
 export type Spec = Api['VmSpec'];

@@ -10,11 +10,12 @@
 //!   `unibody task read SOCKET OFFSET LENGTH` writes a part of one to its output.
 
 use serde::{Deserialize, Serialize};
-use unibody_state::Secret;
+use unibody_state::{Ancestry, Secret};
 
 use super::Progress;
+use crate::ancestry::{Listed, Receipt};
 
-/// What a runner is to do: a [`Work`](super::Work), or the location of the repository to list. A poll also gets its last listing.
+/// What a runner is to do: a [`Work`](super::Work), the location of the repository to list, or a [`Poll`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Assignment<W> {
     /// The id of the task.
@@ -27,6 +28,30 @@ pub struct Assignment<W> {
     pub token: Secret,
     /// For an operator: the hosts without a public address that URLs may name. An admin may name any.
     pub import_hosts: Option<Vec<String>>,
+}
+
+/// The leader's regular look at a repository.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Poll {
+    /// The repository.
+    pub location: String,
+    /// Its last listing.
+    pub known: Vec<Listed>,
+    /// This cluster.
+    pub site: Option<String>,
+    /// The branches of forced failovers whose markers are to be written.
+    pub unannounced: Vec<Ancestry>,
+    /// Whether receipts are to be read.
+    pub wants_receipts: bool,
+}
+
+/// The result of a [`Poll`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Polled {
+    /// The backups, oldest first.
+    pub listing: Vec<Listed>,
+    /// What standbys say about themselves.
+    pub receipts: Vec<Receipt>,
 }
 
 /// A line of a runner's output.

@@ -206,6 +206,9 @@ pub struct BackingUp {
     /// Read all data, not only what has changed.
     #[serde(default)]
     pub full: bool,
+    /// Declare this copy the real one, as `unibody backup claim --force` does. Only an admin may.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub claim: bool,
 }
 
 /// Backups in a repository.
@@ -221,6 +224,9 @@ pub struct BackupChoice {
     pub volume: bool,
     /// For a verification: the part of the data to read, percent. Without it, all.
     pub sample: Option<u32>,
+    /// For forgetting: also if only this backup shows that a VM has failed over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// A backup to restore.
@@ -249,6 +255,9 @@ pub struct Restoring {
     /// Write the backup over the volumes of the stopped VM, and create nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
+    /// With `replace`: also if the backup is of another branch, or may be of another VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// A repository to open, or to make. The cluster then keeps its secrets.
@@ -383,6 +392,7 @@ impl Work {
     /// The least role that may ask for it.
     pub fn role(&self) -> Role {
         match self {
+            Work::Backup(BackingUp { claim: true, .. }) => Role::Admin,
             Work::CreateVm(_)
             | Work::Import(_)
             | Work::ImportVm(_)

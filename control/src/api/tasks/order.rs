@@ -53,6 +53,7 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
         }
         Work::CloneVm(clones) => ("clone-vm", "Clone VM", &clones.name),
         Work::DeleteVm(vm) => ("delete-vm", "Delete VM", &vm.name),
+        Work::Backup(backup) if backup.claim => ("backup", "Claim and back up", &backup.name),
         Work::Backup(backup) => ("backup", "Back up", &backup.name),
         Work::ScheduledBackup(order) => (SCHEDULED_BACKUP, "Scheduled backup of", &order.job.name),
         Work::Restore(restore) => (

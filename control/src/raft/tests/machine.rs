@@ -14,6 +14,7 @@ mod format_20;
 mod format_21;
 mod format_22;
 mod format_23;
+mod format_24;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};

@@ -2,8 +2,9 @@
 //!
 //! * Every schedule names a known repository. A VM or volume has at most one schedule for each repository.
 //! * A schedule names its VM or volume, and outlives it unless it is inherited. Its runs then fail, so that the operator hears of it.
-//! * `policy`: when a schedule runs, and what it keeps; `rules`: schedules for all VMs
+//! * `policy`: when a schedule runs, and what it keeps; `rules`: schedules for all VMs; `ancestry`: what a backup continues
 
+mod ancestry;
 mod policy;
 mod rules;
 #[cfg(test)]
@@ -13,14 +14,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+pub use ancestry::{ANCESTRY_ID_DIGITS, Ancestry, BRANCHES_MAX, Findings, Place, Track, Tracking};
 pub use policy::{Retention, Timing};
 pub use rules::BackupRule;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Applied, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SNAPSHOTS, Refused, State, check_limit, check_range,
-    is_default, is_name,
+    Applied, FORMAT_WITH_ANCESTRY, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SNAPSHOTS, Refused, State,
+    check_limit, check_range, is_default, is_name,
 };
 
 /// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
@@ -144,6 +146,8 @@ pub enum BackupCommand {
         /// The outcome.
         run: BackupRun,
     },
+    /// Changes the ancestry of a VM or volume.
+    Track(Box<Track>),
 }
 
 /// The oldest format that has such a schedule.
@@ -158,6 +162,7 @@ impl BackupCommand {
     pub(crate) fn format(&self) -> u32 {
         match self {
             Self::Schedule { keep, when, .. } => format_of(*keep, when),
+            Self::Track(_) => FORMAT_WITH_ANCESTRY,
             Self::Rule(_) | Self::Since(_) => FORMAT_WITH_BACKUP_RULES,
             Self::Connect(_) | Self::Disconnect(_) | Self::Ran { .. } => FORMAT_WITH_SNAPSHOTS,
         }
@@ -222,6 +227,7 @@ impl State {
                 backups.rules.retain(|known| known.location != *location);
             }
             BackupCommand::Rule(rule) => self.set_backup_rule(rule)?,
+            BackupCommand::Track(track) => self.track(track)?,
             BackupCommand::Since(time) => {
                 let schedules = Arc::make_mut(&mut self.backups).schedules.iter_mut();
                 for schedule in schedules.filter(|schedule| schedule.needs_since()) {

@@ -132,7 +132,7 @@ impl State {
         if !has_all {
             self.skip_volumes(self.next_volume.saturating_add(LEAP))?;
         }
-        self.recovery.supersede();
+        self.recovery.supersede(self.format, rescue.random);
         self.recovery.begin_era(rescue.random);
         self.recovery.count_change();
         let tasks = Arc::clone(&self.tasks);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Random;
-use crate::{Applied, Refused, State, hex_u128, is_default};
+use crate::{Applied, FORMAT_WITH_ANCESTRY, Refused, State, hex_u128, is_default};
 
 /// A ledger from before these eras is taken for an ancestor.
 const ERAS_KEPT: usize = 128;
@@ -47,6 +47,9 @@ pub struct Recovery {
     /// A ledger is [ahead](Kinship::Ahead), so none is overwritten.
     #[serde(skip_serializing_if = "is_default")]
     pub is_outdated: bool,
+    /// The [home](crate::Ancestry::home) of this state's branches. The first of them draws it, and each rescue. Since format 24.
+    #[serde(skip_serializing_if = "is_default")]
+    pub home: Option<String>,
     rescues: u32,
     count: u64,
     /// The latest eras, each with the count before its first change.
@@ -121,8 +124,9 @@ impl Recovery {
         }
     }
 
-    /// Makes all earlier ledgers a part of the past.
-    pub(crate) fn supersede(&mut self) {
+    /// Makes all earlier ledgers a part of the past. The state that wrote them may still be in use, so this one gets another home.
+    pub(crate) fn supersede(&mut self, format: u32, random: u128) {
+        self.home = (format >= FORMAT_WITH_ANCESTRY).then(|| format!("{:016x}", random as u64));
         (self.rescues, self.is_outdated) = (self.rescues.saturating_add(1), false);
     }
 
@@ -151,7 +155,7 @@ impl State {
                 }
                 match (recovery.is_outdated, force) {
                     (true, false) => return Err(Refused::Conflict(Recovery::OUTDATED.into())),
-                    (true, true) => recovery.supersede(),
+                    (true, true) => recovery.supersede(self.format, era),
                     (false, _) => {}
                 }
                 recovery.key = Some(key);

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Applied, DEFINITION_MAX, Keep, Point, Refused, State, VM_VOLUMES_MAX, VMS_MAX, check_limit, check_range,
-    is_name,
+    Ancestry, Applied, DEFINITION_MAX, FORMAT_WITH_ANCESTRY, FORMAT_WITH_RECOVERY, Keep, Point, Refused,
+    State, VM_VOLUMES_MAX, VMS_MAX, check_limit, check_range, is_name,
 };
 
 /// The beginning of the names of a standby's snapshots. 16 hexadecimal digits follow.
@@ -49,6 +49,9 @@ pub struct RecoveryPoint {
     pub definition: String,
     /// The snapshot of each volume.
     pub snapshots: BTreeMap<String, String>,
+    /// Its place among the backups of its VM. Since format 24.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ancestry: Option<Box<Ancestry>>,
 }
 
 /// A standby.
@@ -77,11 +80,25 @@ pub enum StandbyCommand {
     Own(String),
     /// Replaces its recovery point.
     Advance(RecoveryPoint),
+    /// Gives it the name that its VM has got at the other site. No VM of this site may have either name.
+    Rename(String),
     /// Removes it. Its volumes stay.
     End {
         /// Starts its VM.
         start: bool,
     },
+}
+
+impl StandbyCommand {
+    pub(crate) fn format(&self) -> u32 {
+        match self {
+            Self::Rename(_)
+            | Self::Advance(RecoveryPoint {
+                ancestry: Some(_), ..
+            }) => FORMAT_WITH_ANCESTRY,
+            _ => FORMAT_WITH_RECOVERY,
+        }
+    }
 }
 
 impl State {
@@ -184,6 +201,7 @@ impl State {
             1..=DEFINITION_MAX,
         )?;
         check_range("the number of volumes", point.snapshots.len(), 1..=VM_VOLUMES_MAX)?;
+        point.ancestry.iter().try_for_each(|ancestry| ancestry.check())?;
         point
             .snapshots
             .keys()
@@ -193,8 +211,34 @@ impl State {
             .ok_or_else(|| Refused::overtaken(name))
     }
 
+    fn rename_standby(&mut self, name: &str, to: &str) -> Result<Applied, Refused> {
+        let standby = self.standby(name)?.clone();
+        self.check_no_standby(to)?;
+        if !is_name(to) {
+            return Err(Refused::Name(to.into()));
+        }
+        // The standby keeps a VM with its name from starting.
+        if let Some(vm) = [name, to].into_iter().find(|vm| self.vms.contains_key(*vm)) {
+            return Err(Refused::VmExists(vm.into()));
+        }
+        self.put_standby(name, None);
+        self.put_standby(to, Some(standby));
+        Ok(Applied::Done)
+    }
+
+    fn put_standby(&mut self, name: &str, new: Option<Standby>) {
+        let (standbys, is_standby) = (Arc::make_mut(&mut self.standbys), new.is_some());
+        standbys.remove(name);
+        standbys.extend(new.map(|new| (name.to_owned(), new.into())));
+        let schedules = Arc::make_mut(&mut self.backups).schedules.iter_mut();
+        for schedule in schedules.filter(|one| one.job.vm && one.job.name == name) {
+            (schedule.paused, schedule.last) = (is_standby, None);
+        }
+    }
+
     pub(crate) fn apply_standby(&mut self, name: &str, command: &StandbyCommand) -> Result<Applied, Refused> {
         let new = match command {
+            StandbyCommand::Rename(to) => return self.rename_standby(name, to),
             StandbyCommand::Follow(settings) | StandbyCommand::Leave(settings) => {
                 let old = self.standbys.get(name);
                 self.backups.repository(&settings.repository)?;
@@ -253,13 +297,7 @@ impl State {
                 None
             }
         };
-        let (standbys, is_standby) = (Arc::make_mut(&mut self.standbys), new.is_some());
-        standbys.remove(name);
-        standbys.extend(new.map(|new| (name.to_owned(), new.into())));
-        let schedules = Arc::make_mut(&mut self.backups).schedules.iter_mut();
-        for schedule in schedules.filter(|one| one.job.vm && one.job.name == name) {
-            (schedule.paused, schedule.last) = (is_standby, None);
-        }
+        self.put_standby(name, new);
         match command {
             StandbyCommand::End { start: true } => self.run_vm(name, true, None),
             _ => Ok(Applied::Done),

@@ -164,6 +164,9 @@ pub struct Past {
     /// A random number that each restore of a snapshot or a backup over this volume replaces. Since format 23.
     #[serde(skip_serializing_if = "is_default")]
     pub restored: u64,
+    /// The ancestry of its own backups, as opposed to those of its VM. Since format 24.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tracking: Option<crate::Tracking>,
 }
 
 impl Past {

@@ -86,6 +86,9 @@ pub struct Vm {
     /// While a backup is written over its volumes: the snapshot of what they had.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub restoring: Option<String>,
+    /// The ancestry of its backups.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub tracking: Option<crate::Tracking>,
 }
 
 fn default_ha() -> bool {
@@ -166,6 +169,7 @@ impl State {
             labels: Default::default(),
             generation: 0,
             restoring: None,
+            tracking: None,
         };
         self.vms.insert(name.to_owned(), Arc::new(vm));
         self.apply_backup_rules();

@@ -6,11 +6,13 @@
 //! * `reader`: reads a backup's disks at any offset
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant; `scheduled`: the runs of schedules; `standby`: follows the backups of another site
+//! * `catalog`: whose the backups are; `tracking`: where the backups of this site's VMs and volumes continue
 //! * `access`: which repository is meant, and its secrets; `location`: how its place is written
 //! * `repository`: restic's format; `storage`, `directory`, `rclone`: where its files are
 
 mod access;
 mod brake;
+mod catalog;
 mod choose;
 mod directory;
 mod location;
@@ -26,29 +28,34 @@ mod scheduled;
 pub(crate) mod standby;
 mod storage;
 mod store;
+mod tracking;
 mod verify;
 mod watch;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 pub use access::Access;
 use anyhow::{Context, Result, bail, ensure};
+pub use catalog::Catalog;
 use choose::Choice;
 pub use repository::{Backup, Label};
 pub use restore::{Lost, RestoreBackup, Restored};
 pub use scheduled::{prune_scheduled, run_scheduled};
 use serde::{Deserialize, Serialize};
+use store::Occasion;
 pub use store::Stored;
+pub use tracking::site;
 use unibody_client::Target;
+use unibody_client::ancestry::{Site, Tree, is_related};
 use unibody_state::BackupJob;
 
 use crate::caller::Caller;
 
 /// The last of the backups that `NAME` or `NAME@WHEN` stands for.
-pub fn last_named(text: &str, is_volume: bool, all: &[Backup]) -> Result<Backup> {
-    Choice::parse(text, is_volume)?
-        .among(all)?
-        .pop()
-        .cloned()
-        .context("a choice names a backup")
+pub fn last_named(text: &str, is_volume: bool, all: &Catalog, site: &Site) -> Result<Backup> {
+    Ok(all
+        .backup(Choice::parse(text, is_volume)?.last(all, site)?)
+        .clone())
 }
 
 /// Whether a name stands for a VM. Fails if there is no volume with it either.
@@ -78,6 +85,8 @@ pub struct MakeBackup {
     pub volume: bool,
     /// Read all data, not only what has changed.
     pub full: bool,
+    /// First begin a branch that replaces all others.
+    pub claim: bool,
 }
 
 impl MakeBackup {
@@ -90,7 +99,14 @@ impl MakeBackup {
             target,
             &repository,
             &BackupJob { name, vm, location },
-            (store::Occasion::Request, self.full),
+            (
+                if self.claim {
+                    Occasion::Claim
+                } else {
+                    Occasion::Request
+                },
+                self.full,
+            ),
             caller,
         )
     }
@@ -110,14 +126,52 @@ pub struct ListBackups {
 impl ListBackups {
     /// Returns them, oldest first.
     pub fn run(&self, target: &Target, caller: &Caller) -> Result<Vec<Backup>> {
-        Ok(self.among(self.repository.open(target, caller)?.backups()?))
+        let (repository, site) = (
+            self.repository.open(target, caller)?,
+            tracking::site_if_any(target),
+        );
+        let mut catalog = match &self.name {
+            Some(name) => tracking::catalog(&repository, &site, name)?,
+            None => repository.catalog(None)?,
+        };
+        describe(&mut catalog, &site);
+        Ok(self.among(&catalog, &site))
     }
 
     /// Those of a repository's backups that it asks for.
-    pub fn among(&self, mut backups: Vec<Backup>) -> Vec<Backup> {
-        backups.retain(|backup| self.name.as_ref().is_none_or(|name| *name == backup.label.name));
-        backups.retain(|backup| !(self.volume && backup.label.vm));
-        backups
+    pub fn among(&self, catalog: &Catalog, site: &Site) -> Vec<Backup> {
+        let mut named = match &self.name {
+            Some(name) => choose::all_named(&catalog.listed, site, name),
+            None => catalog.listed.iter().collect(),
+        };
+        named.retain(|one| !(self.volume && one.vm));
+        named.into_iter().map(|one| catalog.backup(one).clone()).collect()
+    }
+}
+
+/// Adds to each backup what this site knows of it.
+fn describe(Catalog { backups, listed, .. }: &mut Catalog, site: &Site) {
+    let mut trees = BTreeMap::<_, Vec<_>>::new();
+    for one in &*listed {
+        trees.entry(&one.ancestry.subject).or_default().push(one);
+    }
+    let (mut owners, mut expiring) = (BTreeMap::new(), BTreeSet::new());
+    for (subject, tree) in site
+        .subjects
+        .iter()
+        .filter_map(|one| Some((one, Tree(trees.remove(&one.id)?))))
+    {
+        // Backups without a site are proven to be this site's only by a run.
+        let unproven = tree.0.iter().rfind(|one| one.site.is_none()).copied();
+        let own = tree.own(site, subject, unproven, &tracking::fresh(site));
+        let related = tree.0.iter().filter(|one| is_related(&one.ancestry, &own));
+        owners.extend(related.map(|one| (&one.id, &subject.name)));
+        expiring.extend(tree.expiring(&own, site).into_iter().map(|one| &one.id));
+    }
+    for one in backups {
+        one.belongs_to = owners.get(&one.id).map(ToString::to_string);
+        one.orphaned =
+            site.tracks && one.label.scheduled && one.label.is_from(&site.id) && !expiring.contains(&one.id);
     }
 }
 
@@ -154,10 +208,17 @@ impl VerifyBackups {
         let repository = self.repository.open(target, caller)?;
         caller.needs_cleanup();
         let _lock = repository.lock_to_read()?;
-        let backups = repository.backups()?;
         let (chosen, unlisted) = match choice {
-            Some(choice) => (choice.among(&backups)?, Vec::new()),
-            None => (backups.iter().collect(), repository.damaged_files()),
+            Some(choice) => {
+                let site = tracking::site_if_any(target);
+                let catalog = tracking::catalog(&repository, &site, choice.name())?;
+                let chosen = choice.among(&catalog, &site, true)?.into_iter();
+                (
+                    chosen.map(|one| catalog.backup(one).clone()).collect(),
+                    Vec::new(),
+                )
+            }
+            None => (repository.backups()?, repository.damaged_files()),
         };
         ensure!(
             chosen.len() + unlisted.len() > 0,
@@ -176,6 +237,8 @@ pub struct ForgetBackup {
     pub backup: String,
     /// The name is that of a volume, even if there is a VM with this name.
     pub volume: bool,
+    /// Also if only this backup shows that its branch has replaced another.
+    pub force: bool,
 }
 
 impl ForgetBackup {
@@ -187,13 +250,24 @@ impl ForgetBackup {
             "say which backup: {backup}@ID, with an ID from `unibody backup list`"
         );
         let repository = self.repository.open(target, caller)?;
-        let backups = repository.backups()?;
-        let chosen = choice.among(&backups)?;
+        let site = tracking::site_if_any(target);
+        let mut catalog = tracking::catalog(&repository, &site, choice.name())?;
+        describe(&mut catalog, &site);
+        let chosen = choice.among(&catalog, &site, false)?;
         ensure!(
             chosen.len() == 1,
             "{backup} names {} backups: use an ID from `unibody backup list`",
             chosen.len()
         );
+        if Tree::of(&catalog.listed, &chosen[0].ancestry.subject).is_sole_evidence(chosen[0]) {
+            let risk = format!(
+                "only {} shows where the VM or volume is in use now. Without it, another site may start a second copy or older data",
+                chosen[0]
+            );
+            ensure!(self.force, "{risk}: first make a backup there, or add --force");
+            caller.warn(risk);
+        }
+        let chosen = [catalog.backup(chosen[0])];
         caller.needs_cleanup();
         repository.forget(&chosen)?;
         let pruned = repository.prune();
@@ -223,15 +297,16 @@ pub fn connect(repository: &Access, target: &Target, caller: &Caller) -> Result<
 pub fn without_local_time(
     text: &str,
     is_volume: bool,
-    list: impl FnOnce() -> Result<Vec<Backup>>,
+    list: impl FnOnce() -> Result<(Catalog, Site)>,
 ) -> Result<Vec<String>> {
     let choice = Choice::parse(text, is_volume)?;
     if !choice.is_local() {
         return Ok(vec![text.to_owned()]);
     }
+    let (catalog, site) = list()?;
     Ok(choice
-        .among(&list()?)?
+        .among(&catalog, &site, false)?
         .iter()
-        .map(|backup| format!("{}@{}", backup.label.name, backup.id))
+        .map(|backup| format!("{}@{}", choice.name(), backup.id))
         .collect())
 }

@@ -1,6 +1,6 @@
 //! Reads the disks of a backup at any offset, without restoring them. It takes no lock, so a prune can make a read fail.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use unibody_client::Target;
 use unibody_client::guest_files::FileSource;
 use unibody_vmm_adapter::VmSpec;
@@ -9,6 +9,7 @@ use super::access::Access;
 use super::choose::Choice;
 use super::manifest::{DEFINITION, Disk, Manifest, PIECE};
 use super::repository::{Files, Index, Repository};
+use super::tracking;
 use crate::caller::Caller;
 
 pub(crate) struct BackupReader {
@@ -28,8 +29,12 @@ impl BackupReader {
     ) -> Result<Self> {
         let choice = Choice::parse(&format!("{}@{}", source.name, source.at), source.volume)?;
         let repository = access.open(target, caller)?;
-        let (backups, index) = (repository.backups()?, repository.index()?);
-        let files = index.files(choice.among(&backups)?.pop().context("a choice names a backup")?)?;
+        let site = tracking::site_if_any(target);
+        let (catalog, index) = (
+            tracking::catalog(&repository, &site, &source.name)?,
+            repository.index()?,
+        );
+        let files = index.files(catalog.backup(choice.last(&catalog, &site)?))?;
         let Manifest {
             mut disks,
             definition,

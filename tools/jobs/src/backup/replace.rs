@@ -27,6 +27,15 @@ use crate::volume_io::Client;
 const SNAPSHOT_DAYS: u32 = 7;
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How a backup is related to the VM that it is to overwrite.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Kin {
+    /// The VM's ancestry includes it.
+    pub(super) is_its_own: bool,
+    /// It has no ancestry, and this site may have made it.
+    pub(super) is_from_here: bool,
+}
+
 /// Writes a volume, and compares it with the backup. `snapshot` shows where it has data.
 fn write(
     target: &Target,
@@ -80,7 +89,7 @@ pub(super) fn run(
     target: &Target,
     (index, files): (&Index, &Files),
     (disks, is_whole): (&[Disk], bool),
-    name: &str,
+    (name, kin, force): (&str, Kin, bool),
     caller: &Caller,
 ) -> Result<Vec<String>> {
     let client = target.cluster()?;
@@ -100,6 +109,21 @@ pub(super) fn run(
         then.machine.uuid.is_none() || then.machine.uuid == now.machine.uuid,
         "the backup is of another VM than the present {name}, since their UUIDs differ: restore it as a new VM"
     );
+    // The numbers of volumes are never used again, so they tell what a backup without an ancestry is of.
+    let statuses = target.volumes()?;
+    let is_of_its_volume = |disk: &Disk| {
+        writable.contains(&disk.name)
+            && statuses
+                .iter()
+                .any(|one| (&one.name, one.number) == (&disk.name, disk.source.volume))
+    };
+    if !(kin.is_its_own || kin.is_from_here && disks.iter().any(is_of_its_volume)) {
+        let risk = format!(
+            "VM {name} does not descend from this backup: it is of another site's copy, or of another VM"
+        );
+        ensure!(force, "{risk}. Restore it as a new VM with --as, or add --force");
+        caller.warn(risk);
+    }
     let boots = |spec: &VmSpec| {
         (
             spec.boot.uefi,

@@ -6,17 +6,20 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use unibody_client::ancestry::{Listed, Tree, continues};
 use unibody_client::api::NewVolume;
 use unibody_client::layout::NewLayout;
 use unibody_client::text::size;
 use unibody_client::{Client, Serving, Target};
-use unibody_state::is_name;
+use unibody_state::{BackupJob, Findings, is_name};
 use unibody_vmm_adapter::spec::VmSpec;
 
 use super::access::Access;
 use super::choose::Choice;
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
+use super::replace::Kin;
 use super::repository::{Backup, Files, Index};
+use super::tracking;
 use crate::caller::Caller;
 use crate::space::{self, Space};
 use crate::volumes::{default_code, explain_layout};
@@ -49,6 +52,8 @@ pub struct RestoreBackup {
     pub salvage: bool,
     /// Write it over the volumes of the stopped VM instead.
     pub replace: bool,
+    /// With `replace`: also if the backup is of another branch, or may be of another VM.
+    pub force: bool,
 }
 
 /// What was restored.
@@ -97,8 +102,13 @@ impl RestoreBackup {
         let repository = self.repository.open(target, caller)?;
         caller.needs_cleanup();
         let _lock = repository.lock_to_read()?;
-        let backups = repository.backups()?;
-        let backup = choice.among(&backups)?.pop().context("a choice names a backup")?;
+        let site = tracking::site(target, None)?;
+        let catalog = tracking::catalog(&repository, &site, choice.name())?;
+        let chosen = choice.last(&catalog, &site)?;
+        let (backup, tree) = (
+            catalog.backup(chosen),
+            Tree::of(&catalog.listed, &chosen.ancestry.subject),
+        );
         if backup.label.time > crate::now().as_secs() + CLOCK_SLACK_SECONDS {
             caller.warn(format!(
                 "this backup is dated {}, which is in the future, so a clock is or was wrong. Another backup may be newer: see `unibody backup list`",
@@ -109,8 +119,74 @@ impl RestoreBackup {
             true => repository.checked_index(true)?,
             false => repository.index()?,
         };
-        restore(target, &index, backup, self, caller)
+        let owner = site.subject(&chosen.ancestry.subject);
+        if self.replace {
+            let named = site.named(choice.name(), true).or(owner).map(|own| &own.name);
+            let name = self.name.as_ref().or(named).unwrap_or(&chosen.name);
+            let is_its_own = owner.filter(|own| own.name == *name).is_some_and(|own| {
+                continues(
+                    &tree.own(&site, own, None, &tracking::fresh(&site)),
+                    &chosen.ancestry.at,
+                )
+            });
+            let args = RestoreBackup {
+                name: Some(name.clone()),
+                ..self.clone()
+            };
+            let is_from_here = chosen.is_released() && backup.label.is_from(&site.id);
+            return restore(
+                target,
+                &index,
+                (
+                    backup,
+                    Kin {
+                        is_its_own,
+                        is_from_here,
+                    },
+                ),
+                &args,
+                caller,
+            );
+        }
+        let restored = restore(target, &index, (backup, Kin::default()), self, caller)?;
+        let is_standby = |client: &Client| {
+            Ok(client
+                .status()?
+                .standbys
+                .iter()
+                .any(|one| one.name == chosen.name))
+        };
+        let is_same = owner.is_none()
+            && self.only.is_none()
+            && self.name.as_ref().is_none_or(|name| *name == chosen.name)
+            && !target.cluster().and_then(is_standby).unwrap_or_default();
+        if is_same {
+            let continued = continue_backups(target, &tree, chosen, caller);
+            caller.warn_if(continued.err().map(|why| {
+                format!(
+                    "the backups of {} will not continue the earlier ones: {why:#}",
+                    chosen.name
+                )
+            }));
+        }
+        Ok(restored)
     }
+}
+
+/// Makes a VM or volume that was restored under its own name the successor of its backup.
+fn continue_backups(target: &Target, tree: &Tree<'_>, backup: &Listed, caller: &Caller) -> Result<()> {
+    let job = BackupJob {
+        name: backup.name.clone(),
+        vm: backup.vm,
+        location: String::new(),
+    };
+    let new = tracking::update(target, &job, |site, _, fresh| {
+        Ok((tree.restored(site, backup, fresh), Findings::default()))
+    })?;
+    caller.warn_if(new.filter(|new| !new.confirmed).map(|_| {
+        format!("{0} may still be in use where the backup was made. If it is gone there, run `unibody backup claim {0}`", job.name)
+    }));
+    Ok(())
 }
 
 /// The definition of the restored VM, and the new name of each disk.
@@ -242,7 +318,7 @@ fn manifest(index: &Index, files: &Files, salvages: bool, caller: &Caller) -> Re
 fn restore(
     target: &Target,
     index: &Index,
-    backup: &Backup,
+    (backup, kin): (&Backup, Kin),
     args: &RestoreBackup,
     caller: &Caller,
 ) -> Result<Restored> {
@@ -275,7 +351,7 @@ fn restore(
             target,
             (index, &files),
             (&manifest.disks, args.only.is_none()),
-            vm,
+            (vm, kin, args.force),
             caller,
         )?;
         return Ok(Restored {

@@ -2,12 +2,14 @@
 
 use anyhow::{Context, Result};
 use unibody_client::Target;
+use unibody_client::ancestry::Tree;
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{BackupJob, BackupSchedule};
 
 use super::access::open_known;
 use super::repository::{Backup, Repository};
 use super::store::{Occasion, Stored, store};
+use super::tracking;
 use crate::caller::Caller;
 
 const NOT_FREED: &str = "the backup was made, but old ones keep their space";
@@ -22,7 +24,7 @@ pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Resul
     // The operator may have asked for more backups meanwhile, or the VM may have become a standby.
     let schedules = target.backup_settings()?.schedules;
     let is_unpruned = match schedules.iter().find(|now| now.job == *job && !now.paused) {
-        Some(schedule) => forget_old(&repository, schedule, &stored.backup).context(NOT_FREED)?,
+        Some(schedule) => forget_old(target, &repository, schedule, &stored.backup).context(NOT_FREED)?,
         None => false,
     };
     Ok((stored, is_unpruned))
@@ -36,10 +38,30 @@ pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Resu
 }
 
 /// Never forgets the new backup, whatever the clocks have said. Returns whether a prune had to be left out.
-fn forget_old(repository: &Repository, schedule: &BackupSchedule, new: &Backup) -> Result<bool> {
-    let (mut backups, job) = (repository.backups()?, &schedule.job);
-    backups.retain(|Backup { label, .. }| label.scheduled && (&label.name, label.vm) == (&job.name, job.vm));
-    backups.retain(|backup| backup.label.is_from(&new.label.site));
+fn forget_old(
+    target: &Target,
+    repository: &Repository,
+    schedule: &BackupSchedule,
+    new: &Backup,
+) -> Result<bool> {
+    let BackupJob { name, vm, .. } = &schedule.job;
+    let site = tracking::site(target, Some(name))?;
+    let catalog = tracking::catalog(repository, &site, name)?;
+    let listed = catalog.listed.iter().find(|one| one.id == new.id);
+    // The name may have gone to another VM since the run began.
+    let Some(subject) = site
+        .named(name, *vm)
+        .filter(|own| listed.is_some_and(|new| new.ancestry.subject == own.id))
+    else {
+        return Ok(false);
+    };
+    let tree = Tree::of(&catalog.listed, &subject.id);
+    let own = tree.own(&site, subject, listed, &tracking::fresh(&site));
+    let backups = Vec::from_iter(
+        tree.expiring(&own, &site)
+            .into_iter()
+            .map(|one| catalog.backup(one)),
+    );
     let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
     let calendar = Calendar::new(&schedule.when)?;
     let judged = backups
@@ -47,7 +69,7 @@ fn forget_old(repository: &Repository, schedule: &BackupSchedule, new: &Backup) 
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
     let old: Vec<_> = judged
         .filter(|(backup, is_kept)| !is_kept && backup.id != new.id)
-        .map(|(backup, _)| backup)
+        .map(|(backup, _)| *backup)
         .collect();
     if !old.is_empty() {
         repository.forget(&old)?;

@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_client::Target;
+use unibody_client::ancestry::{Listed, Tree};
 use unibody_client::api::Cause;
 use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
-use unibody_state::{BACKUP_PREFIX, BackupJob, IMAGE_SNAPSHOT, Keep};
+use unibody_state::{Ancestry, BACKUP_PREFIX, BackupJob, Findings, IMAGE_SNAPSHOT, Keep};
 
 use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, Source};
 use super::pieces::{Transfer, plan};
 use super::repository::{Backup, Label, NewBackup, Repository, Writer};
-use super::watch;
+use super::{tracking, watch};
 use crate::caller::Caller;
 use crate::image;
 use crate::snapshot_reader::Reader;
@@ -41,6 +42,8 @@ pub(super) enum Occasion {
     Request,
     Schedule,
     Handover,
+    /// The operator declares this copy the real one.
+    Claim,
 }
 
 /// The snapshots of a run.
@@ -162,6 +165,70 @@ fn find_disks(
     Ok(disks)
 }
 
+/// Takes the next place in the branch of a VM or volume, and records whether that is also in use elsewhere. For a claim it
+/// returns a place in a new branch instead, which counts once its backup is made.
+fn draw(
+    target: &Target,
+    repository: &Repository,
+    job: &BackupJob,
+    (all, proven): (&[Listed], Option<&Listed>),
+    occasion: Occasion,
+    caller: &Caller,
+) -> Result<Option<Ancestry>> {
+    let name = &job.name;
+    // A backup that is drawn after a handover would pass for newer than that.
+    let check_no_standby = || {
+        let is_free = !job.vm || occasion == Occasion::Handover;
+        ensure!(
+            is_free
+                || target
+                    .cluster()?
+                    .status()?
+                    .standbys
+                    .iter()
+                    .all(|one| one.name != *name),
+            "VM {name} is a standby: back it up at the site where it runs"
+        );
+        Ok(())
+    };
+    let mut claim = None;
+    let drawn = tracking::update(target, job, |site, subject, fresh| {
+        check_no_standby()?;
+        let (tree, before) = (Tree::of(all, &subject.id), subject.findings(&job.location));
+        let mut own = tree.own(site, subject, proven, fresh);
+        own.at.count += 1;
+        let mut findings = tree.review(&mut own, site, &before, &[]);
+        if findings.rival.is_some() {
+            findings = tree.review(&mut own, site, &before, &repository.receipts(Some(&subject.id))?);
+        }
+        let rival = findings.rival.as_ref().filter(|_| occasion != Occasion::Claim);
+        caller.warn_if(rival.map(|tip| {
+            format!("{name} is also in use at another site, as the backup {tip} shows: see `unibody status`")
+        }));
+        if occasion == Occasion::Claim {
+            claim = Some(tree.claim(&own, site, &tracking::fresh_branch(fresh)));
+        }
+        Ok((own, findings))
+    })?;
+    if drawn.is_none() {
+        ensure!(
+            occasion != Occasion::Claim,
+            "a claim needs this version on all nodes: upgrade them first"
+        );
+        check_no_standby()?;
+    }
+    let Some((mut claimed, lost)) = claim else {
+        return Ok(drawn);
+    };
+    for tip in lost {
+        caller.warn(format!(
+            "{tip} is given up with its branch: standbys leave it, and a restore needs its ID"
+        ));
+    }
+    claimed.at.count = 1;
+    Ok(Some(claimed))
+}
+
 /// Backs up a VM or volume. With `is_full` nothing is taken over from an earlier backup unread.
 pub(super) fn store(
     target: &Target,
@@ -171,8 +238,15 @@ pub(super) fn store(
     caller: &Caller,
 ) -> Result<Stored> {
     let lock = repository.lock()?;
-    let mut earlier = repository.backups()?;
-    earlier.retain(|backup| (&backup.label.name, backup.label.vm) == (&job.name, job.vm));
+    let site = tracking::site(target, Some(&job.name))?;
+    let (subject, catalog) = (
+        site.named(&job.name, job.vm),
+        tracking::catalog(repository, &site, &job.name)?,
+    );
+    let is_named = |one: &Listed| (&one.name, one.vm) == (&job.name, job.vm);
+    let is_own = |one: &Listed| subject.map_or(is_named(one), |own| one.ancestry.subject == own.id);
+    let earlier = catalog.listed.iter().zip(&catalog.backups);
+    let earlier = Vec::from_iter(earlier.filter(|(one, _)| is_named(one) || is_own(one)));
     let index = repository.mended_index()?;
     let prefix = format!(
         "{BACKUP_PREFIX}{:.8}-{}-",
@@ -203,16 +277,6 @@ pub(super) fn store(
         false => (None, BTreeSet::from([job.name.clone()])),
     };
     let disks = find_disks(&mut snapshots, job, &names)?;
-    let status = if job.vm {
-        target.cluster()?.status()?
-    } else {
-        Default::default()
-    };
-    ensure!(
-        occasion == Occasion::Handover || status.standbys.iter().all(|one| one.name != job.name),
-        "VM {} is a standby: back it up at the site where it runs",
-        job.name
-    );
     let has_source = |old: &Disk| {
         let mut disks = disks.iter();
         disks.any(|(disk, sources)| disk.name == old.name && sources.contains(&old.source))
@@ -223,14 +287,24 @@ pub(super) fn store(
     let parent = earlier
         .iter()
         .rev()
-        .filter(|backup| backup.label.is_from(&status.site))
-        .take(if is_full { 0 } else { 2 })
-        .find_map(|backup| {
+        .filter(|(one, backup)| is_own(one) && backup.label.is_from(&site.id))
+        .take(2)
+        .find_map(|&(one, backup)| {
             let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
             let mut old = Manifest::read(&index, &files).ok()?.disks;
             old.retain(has_source);
-            old.iter().any(is_proof).then_some((old, files))
+            old.iter().any(is_proof).then_some((one, (old, files)))
         });
+    let (proven, parent) = parent.unzip();
+    let parent = parent.filter(|_| !is_full);
+    let ancestry = draw(
+        target,
+        repository,
+        job,
+        (&catalog.listed, proven),
+        occasion,
+        caller,
+    )?;
 
     let is_fresh = |disk: &&Disk| disk.source.snapshot == snapshots.name;
     let taken = disks.iter().map(|(disk, _)| disk).filter(is_fresh);
@@ -238,7 +312,8 @@ pub(super) fn store(
         name: job.name.clone(),
         vm: job.vm,
         scheduled: occasion == Occasion::Schedule,
-        site: status.site,
+        site: site.id.clone(),
+        ancestry,
         handed_over: occasion == Occasion::Handover,
         taken_over: false,
         time: taken
@@ -267,13 +342,13 @@ pub(super) fn store(
     }
     let new = NewBackup {
         label,
-        after: earlier.last(),
+        after: earlier.last().map(|(_, backup)| *backup),
         parent: parent.as_ref().map(|(_, files)| files.id.clone()),
     };
     let (read, is_tight) = (AtomicU64::default(), AtomicBool::default());
     let last = || {
         index
-            .files(earlier.last()?)
+            .files(earlier.last()?.1)
             .ok()
             .filter(|files| files.lost.is_empty())
     };
@@ -304,6 +379,17 @@ pub(super) fn store(
     })?;
     drop(clones);
     snapshots.replace_earlier();
+    if let Some(claimed) = backup
+        .label
+        .ancestry
+        .as_ref()
+        .filter(|_| occasion == Occasion::Claim)
+    {
+        tracking::update(target, job, |_, own, _| {
+            ensure!(own.id == claimed.subject, "{} was just renamed", job.name);
+            Ok((claimed.clone(), Findings::default()))
+        })?;
+    }
     Ok(Stored {
         backup,
         read: read.into_inner(),

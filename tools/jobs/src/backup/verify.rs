@@ -14,7 +14,7 @@ use crate::caller::Caller;
 /// of backups that would have been among these.
 pub(super) fn verify(
     repository: &Repository,
-    (backups, unlisted): (&[&Backup], Vec<String>),
+    (backups, unlisted): (&[Backup], Vec<String>),
     percent: u8,
     caller: &Caller,
 ) -> Result<Verified> {

@@ -39,6 +39,7 @@ fn one(all: &EachVm, name: &str, target: &Target, caller: &Caller) -> Result<()>
                 name: name.into(),
                 volume: false,
                 full: false,
+                claim: false,
             }
             .run(target, caller)
             .map(drop)

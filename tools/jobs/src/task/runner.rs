@@ -55,10 +55,7 @@ pub fn preview() -> Result<()> {
 
 /// `unibody task poll-backups`.
 pub fn poll_backups() -> Result<()> {
-    serve(|assignment: Assignment<(String, Vec<_>)>, target, caller| {
-        let (location, known) = &assignment.work;
-        Ok(json!(standby::poll(location, known, target, caller)?))
-    })
+    serve(|assignment, target, caller| Ok(json!(standby::poll(&assignment.work, target, caller)?)))
 }
 
 fn serve<W: DeserializeOwned>(

@@ -74,6 +74,7 @@ pub(super) fn run(
                 name: new.name,
                 volume: new.volume,
                 full: new.full,
+                claim: new.claim,
             };
             json!(job.run(target, caller)?)
         }
@@ -91,6 +92,7 @@ pub(super) fn run(
             backup,
             volume,
             sample,
+            ..
         }) => {
             ensure!(sample <= Some(100), "a sample has 0 to 100 percent");
             let job = VerifyBackups {
@@ -105,9 +107,11 @@ pub(super) fn run(
             repository,
             backup: Some(backup),
             volume,
+            force,
             ..
         }) => {
             let job = ForgetBackup {
+                force,
                 repository: known(repository),
                 backup,
                 volume,
@@ -312,6 +316,7 @@ fn restore(new: Restoring, target: &Target, caller: &Caller) -> Result<Value> {
         socket: None,
         salvage: new.salvage,
         replace: new.replace,
+        force: new.force,
     };
     let mut restored = job.run(target, caller)?;
     if restored.lost.len() > LOST_MAX {

@@ -22,6 +22,11 @@ pub fn run(vm: &VmDeletion, target: &Target) -> Result<Deleted> {
         restoring,
         ..
     } = client.vm(name)?.summary;
+    if vm.volumes && client.status()?.standbys.iter().any(|one| one.name == *name) {
+        bail!(
+            "VM {name} is a standby, which needs its volumes. To delete all, run `unibody vm delete {name}`, and then `unibody standby remove {name} --volumes`"
+        );
+    }
     let statuses = target.volumes()?;
     let is = |name: &String, test: fn(&VolumeStatus) -> bool| {
         statuses.iter().any(|status| status.name == *name && test(status))

@@ -6,12 +6,14 @@ use unibody_client::guest_files::FileSource;
 use unibody_client::tasks::{BackingUp, BackupChoice, Connecting, Restoring, Work};
 use unibody_client::{Client, Target};
 use unibody_jobs::Caller;
-use unibody_jobs::backup::{Access, Backup, ListBackups, Stored, is_vm, last_named, without_local_time};
+use unibody_jobs::backup::{
+    Access, Backup, Catalog, ListBackups, Stored, is_vm, last_named, site, without_local_time,
+};
 use unibody_jobs::task::{Files, Remote};
 use unibody_state::Secret;
 
 use super::{
-    BackupArgs, BackupCommand, RepositoryArgs, report_list, report_restore, report_run, report_verify,
+    BackupArgs, BackupCommand, RepositoryArgs, claim, report_list, report_restore, report_run, report_verify,
 };
 use crate::commands::detach::DetachArgs;
 use crate::output::Out;
@@ -34,7 +36,7 @@ impl<'a> Far<'a> {
         let (detach, needs_node) = match &args.command {
             Run { detach, .. } | Restore { detach, .. } => (*detach, true),
             Verify { detach, .. } | Forget { detach, .. } | Prune { detach } => (*detach, detach.detach),
-            Connect => (DetachArgs::default(), true),
+            Connect | Claim { .. } => (DetachArgs::default(), true),
             List { .. } | BackupCommand::Files { .. } => (DetachArgs::default(), false),
             Schedule(new) if new.sets() => (DetachArgs::default(), false),
             Schedule(_) | Disconnect | Scheduled { .. } => return Ok(None),
@@ -79,9 +81,11 @@ impl<'a> Far<'a> {
             backup,
             volume,
             sample,
+            force: matches!(self.args.command, BackupCommand::Forget { force: true, .. }),
         };
         // The node may be in another time zone.
-        let named = |backup: &String| without_local_time(backup, volume, || self.list());
+        let named =
+            |backup: &String| without_local_time(backup, volume, || Ok((self.list()?, site(&target, None)?)));
         let only = |backup: &String| {
             let mut all = named(backup)?;
             ensure!(
@@ -103,6 +107,7 @@ impl<'a> Far<'a> {
                     name: name.clone(),
                     volume,
                     full: *full,
+                    claim: false,
                 });
                 self.task(work, |result| {
                     report_run(
@@ -114,13 +119,31 @@ impl<'a> Far<'a> {
                     )
                 })
             }
+            BackupCommand::Claim { name, force } => claim::run(
+                (name.as_deref(), volume, *force),
+                &target,
+                || self.list(),
+                out,
+                |name, volume| {
+                    let work = Work::Backup(BackingUp {
+                        repository: repository(),
+                        name,
+                        volume,
+                        full: false,
+                        claim: true,
+                    });
+                    Ok(from_value(
+                        Remote::submit(&self.client, &work, &Files::default(), &self.caller)?.follow()?,
+                    )?)
+                },
+            ),
             BackupCommand::List { name } => {
                 let job = ListBackups {
                     repository: Access::default(),
                     name: name.clone(),
                     volume,
                 };
-                report_list(&job.among(self.list()?), out)
+                report_list(&job.among(&self.list()?, &site(&target, None)?), out)
             }
             BackupCommand::Verify { backup, sample, .. } => {
                 let work = Work::VerifyBackups(choice(
@@ -144,11 +167,13 @@ impl<'a> Far<'a> {
                     layout: restore.layout.clone().into(),
                     salvage: restore.salvage,
                     replace: restore.replace,
+                    force: restore.force,
                 });
                 self.task(work, |result| report_restore(&from_value(result)?, out))
             }
             BackupCommand::Files { backup, files } => {
-                let Backup { id, label, .. } = last_named(backup, volume, &self.list()?)?;
+                let Backup { id, label, .. } =
+                    last_named(backup, volume, &self.list()?, &site(&target, None)?)?;
                 files.through(
                     &self.client,
                     &FileSource {
@@ -185,8 +210,10 @@ impl<'a> Far<'a> {
         result.map_or(Ok(()), report)
     }
 
-    fn list(&self) -> Result<Vec<Backup>> {
-        Ok(from_value(self.client.list_backups(&self.location)?)?)
+    fn list(&self) -> Result<Catalog> {
+        Ok(Catalog::of(from_value(
+            self.client.list_backups(&self.location)?,
+        )?))
     }
 
     fn connect(&self) -> Result<()> {

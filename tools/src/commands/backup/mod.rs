@@ -1,6 +1,8 @@
 //! `unibody backup`: backups of VMs and volumes in restic repositories.
 
+mod claim;
 mod far;
+mod list;
 mod schedule;
 
 use std::collections::BTreeMap;
@@ -16,8 +18,8 @@ use unibody_client::backups::UNPRUNED;
 use unibody_client::guest_files::FileSource;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
-    Access, Backup, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored, Verified,
-    VerifyBackups, connect, prune, prune_scheduled, run_scheduled,
+    Access, Backup, Catalog, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored,
+    Verified, VerifyBackups, connect, prune, prune_scheduled, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
 use unibody_state::BackupSchedule;
@@ -25,7 +27,7 @@ use unibody_state::BackupSchedule;
 use super::layout::LayoutArgs;
 use crate::commands::detach::DetachArgs;
 use crate::flags::node::NodeArgs;
-use crate::output::{self, Out};
+use crate::output::Out;
 
 /// How long a scheduled run may take to end when its node asks for that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,6 +61,14 @@ enum BackupCommand {
         full: bool,
         #[command(flatten)]
         detach: DetachArgs,
+    },
+    /// Declare this site's copy the real one after a restore, a rescue or a second copy, and back it up.
+    Claim {
+        /// The VM or volume [default: all that `unibody status` warns of].
+        name: Option<String>,
+        /// Do it. Without this, it only says what would be given up.
+        #[arg(long)]
+        force: bool,
     },
     /// List the backups in a repository.
     #[command(visible_alias = "ls")]
@@ -96,6 +106,9 @@ enum BackupCommand {
     Forget {
         /// NAME@WHEN, as for restore. It must name only one.
         backup: String,
+        /// Also if only this backup shows that the VM has failed over.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         detach: DetachArgs,
     },
@@ -162,9 +175,12 @@ struct RestoreArgs {
     /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is listed.
     #[arg(long)]
     salvage: bool,
-    /// Overwrite the volumes of the stopped VM, which --as names if it was renamed. What they had is kept as a snapshot for 7 days.
+    /// Overwrite the volumes of the stopped VM. What they had is kept as a snapshot for 7 days.
     #[arg(long, conflicts_with_all = ["salvage", "mirror", "socket"])]
     replace: bool,
+    /// With --replace: also if the backup is of another site's copy, or may be of another VM.
+    #[arg(long, requires = "replace")]
+    force: bool,
 }
 
 fn variable(name: &str) -> Result<Option<String>> {
@@ -234,8 +250,29 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 name: name.clone(),
                 volume,
                 full: *full,
+                claim: false,
             };
             report_run(&job.run(&args.node.target()?, caller)?, out)
+        }
+        BackupCommand::Claim { name, force } => {
+            let target = args.node.target()?;
+            let all = || Ok(Catalog::of(claim::listing(access()?).run(&target, caller)?));
+            claim::run(
+                (name.as_deref(), volume, *force),
+                &target,
+                all,
+                out,
+                |name, volume| {
+                    MakeBackup {
+                        repository: access()?,
+                        name,
+                        volume,
+                        full: false,
+                        claim: true,
+                    }
+                    .run(&target, caller)
+                },
+            )
         }
         BackupCommand::List { name } => {
             let job = ListBackups {
@@ -266,6 +303,7 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
                 socket: restore.socket.clone(),
                 salvage: restore.salvage,
                 replace: restore.replace,
+                force: restore.force,
             };
             report_restore(&job.run(&args.node.target()?, caller)?, out)
         }
@@ -288,11 +326,12 @@ pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
             prune(&access()?, &any_target()?, caller)?;
             out.done("", &json!({ "pruned": true }))
         }
-        BackupCommand::Forget { backup, .. } => {
+        BackupCommand::Forget { backup, force, .. } => {
             let job = ForgetBackup {
                 repository: access()?,
                 backup: backup.clone(),
                 volume,
+                force: *force,
             };
             out.done("", &json!({ "forgotten": [job.run(&any_target()?, caller)?] }))
         }
@@ -333,7 +372,7 @@ fn report_run(stored: &Stored, out: Out) -> Result<()> {
 }
 
 fn report_list(backups: &[Backup], out: Out) -> Result<()> {
-    out.done(list_text(backups).trim_end(), &json!(backups))
+    out.done(list::text(backups).trim_end(), &json!(backups))
 }
 
 fn report_verify(verified: &Verified, out: Out) -> Result<()> {
@@ -375,31 +414,6 @@ fn report_restore(restored: &Restored, out: Out) -> Result<()> {
         text += &format!("; `unibody vm start {name}` starts it");
     }
     out.done(&text, &json!(restored))
-}
-
-fn list_text(backups: &[Backup]) -> String {
-    let row = |backup: &Backup| {
-        vec![
-            format!("{}@{}", backup.label.name, backup.short_id()),
-            if backup.label.vm { "VM" } else { "volume" }.into(),
-            local_time(backup.label.time),
-            size(backup.data),
-            size(backup.added),
-            if backup.label.scheduled {
-                "by schedule"
-            } else {
-                "until forgotten"
-            }
-            .into(),
-        ]
-    };
-    match backups {
-        [] => "no backups".into(),
-        _ => output::table(
-            &["BACKUP", "OF", "TAKEN", "DATA", "ADDED", "KEPT"],
-            &backups.iter().map(row).collect::<Vec<_>>(),
-        ),
-    }
 }
 
 /// A run that a node has started. See `unibody_control::volumes::backups`.

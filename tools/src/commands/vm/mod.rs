@@ -66,7 +66,7 @@ enum VmCommand {
         /// Its name.
         name: String,
     },
-    /// Rename a stopped VM. Its volumes and its earlier backups keep their names.
+    /// Rename a stopped VM. Its volumes keep their names, and it keeps its backups.
     Rename {
         /// Its name.
         name: String,
@@ -433,9 +433,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
         VmCommand::Eject { name } => media::eject(&client, &name, out)?,
         VmCommand::Rename { name, to } => {
             client.rename_vm(&name, to.clone())?;
-            let text = format!(
-                "{to}: renamed. Earlier backups keep the name {name}, and stay until `unibody backup forget`"
-            );
+            let text = format!("{to}: renamed. It keeps its backups, which are listed under the name {name}");
             out.done(&text, &json!({ "vm": to, "was": name }))?;
         }
         VmCommand::Clone {

@@ -90,6 +90,7 @@ fn a_linux_guest_keeps_its_files_through_every_disaster() {
     assert_eq!(first.rescue_all(&key)["volumes"]["web"]["condition"], "exact");
     first.come_back(&ALL);
     boots(3);
+    first.run(1, &words("backup claim --force"));
 
     for (from, to, boot) in [(&first, &second, 4), (&second, &first, 5)] {
         from.run(1, &words("standby hand-over web"));

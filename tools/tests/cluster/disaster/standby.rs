@@ -13,7 +13,7 @@ use crate::client::Client;
 const MIB: u64 = 1 << 20;
 
 /// The first site has the VM `web`. Its guest uses the disk `web`, and `a` and `b` have 4 MiB of seed 1. The second site follows.
-fn sites() -> Option<[Cluster; 2]> {
+pub(super) fn sites() -> Option<[Cluster; 2]> {
     let [first, second] =
         can_run(VmmKind::Qemu).then(|| [1, 1].map(|nodes| Cluster::start(nodes, "256M")))?;
     first.share_repository(&second);
@@ -38,13 +38,13 @@ fn sites() -> Option<[Cluster; 2]> {
 }
 
 /// Fills both disks and backs the VM up. Returns the backup.
-fn back_up(site: &Cluster, seed: &str) -> Value {
+pub(super) fn back_up(site: &Cluster, seed: &str) -> Value {
     fill(site, "a", seed);
     fill(site, "b", seed);
     site.json(1, &words("backup run web"))["backup"]["id"].clone()
 }
 
-fn stop(site: &Cluster, vm: &str) {
+pub(super) fn stop(site: &Cluster, vm: &str) {
     let has_state = |state: &str| {
         site.wait(1, state, |status| {
             each(&status["vms"]).any(|one| one["name"] == vm && one["state"] == state)
@@ -215,8 +215,10 @@ fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
         }
         bench(&filler, &format!("--fill --bs 1M --offset {at}M --size 4M"));
     }
+    first.refuses(1, &words("standby hand-over web --timeout 1"), "% full");
+    assert_eq!(first.status(1)["vms"][0]["state"], "running");
     assert_eq!(
-        first.json(1, &words("standby hand-over web --timeout 1"))["killed"],
+        first.json(1, &words("standby hand-over web --timeout 1 --force"))["killed"],
         true
     );
     second.refuses(1, &words("standby sync web"), "% full");

@@ -46,7 +46,12 @@ fn an_operator_restores_backups_and_gains_no_rights_by_it() {
         assert!(!user.run(&format!("vm show {copy} --toml")).contains("serial_log"));
     }
     assert_eq!(user.json("backup verify")["backups"], 1);
-    assert_eq!(admin.json("backup forget m@latest")["forgotten"], backups);
+    let listed = admin.json("backup list");
+    assert_eq!(
+        (&backups[0]["belongs_to"], &listed[0]["belongs_to"]),
+        (&"m".into(), &().into())
+    );
+    assert_eq!(admin.json("backup forget m@latest")["forgotten"], listed);
     assert!(admin.run("backup schedule r --daily 2").contains("LAST RUN"));
 }
 

@@ -138,7 +138,7 @@ export function snapshotActions(of: Subject, snapshot: string) {
   });
 }
 
-export function backupActions({ name, id, vm, repository, time }: Backup) {
+export function backupActions({ name, id, vm, repository, time, belongs_to }: Backup) {
   const choice = { repository, backup: `${name}@${id.slice(0, 12)}`, volume: !vm };
   const command = (verb: string) => ['backup', verb, choice.backup, '--to', repository, !vm && '--volume'];
   const exists = (vm ? vms : volumes).value.some((one) => one.name === name);
@@ -157,19 +157,32 @@ export function backupActions({ name, id, vm, repository, time }: Backup) {
     },
     replace: {
       label: 'Restore over the VM',
-      title: `Restore a backup over ${name}`,
+      title: `Restore a backup over ${belongs_to ?? name}`,
       role,
       applies: vm,
       fields: [
-        { key: 'vm', label: 'The name that the VM has now', choices: ['', ...namesOf(vms.value)], when: () => !exists },
+        { key: 'vm', label: 'The VM to overwrite', choices: ['', ...namesOf(vms.value)], when: () => !belongs_to },
+        { key: 'force', label: 'Also if the backup is of another site’s copy', type: 'check' },
       ],
-      confirm: name,
+      confirm: belongs_to ?? name,
       text: `The VM has to be stopped. Its disks go back to ${date(time)}, and it keeps its definition and addresses. Its current state stays as a snapshot for 7 days, or until the disks are nearly full.`,
-      next: (v) => url`#/vms/${v.vm || name}/history`,
+      next: (v) => url`#/vms/${v.vm || belongs_to || name}/history`,
       plan: (v) =>
-        job(['backup', 'restore', choice.backup, '--to', repository, '--replace', flag('as', v.vm)], {
-          restore: { ...choice, replace: true, name: v.vm || undefined },
-        }),
+        job(
+          [
+            'backup',
+            'restore',
+            choice.backup,
+            '--to',
+            repository,
+            '--replace',
+            flag('as', v.vm || belongs_to),
+            !!v.force && '--force',
+          ],
+          {
+            restore: { ...choice, replace: true, name: v.vm || belongs_to, force: !!v.force },
+          },
+        ),
     },
     files: browse({ kind: vm ? 'vm' : 'volume', name }, id, repository),
     verify: {
@@ -200,6 +213,18 @@ export const repositoryActions = (repository: string) =>
       plan: (v) =>
         job(['backup', 'verify', '--to', repository, flag('sample', v.sample)], {
           'verify-backups': { repository, sample: numberOf(v.sample) },
+        }),
+    },
+    claim: {
+      label: 'Claim',
+      title: 'Declare this site’s copy of a VM the real one',
+      role: 'admin',
+      danger: true,
+      text: 'It is backed up, and replaces all other copies: standbys follow it, and its schedule forgets earlier backups. What was written to other copies is given up. Make sure that none is in use.',
+      fields: [{ key: 'name', label: 'VM', choices: namesOf(vms.value) }],
+      plan: (v) =>
+        job(['backup', 'claim', v.name, '--to', repository, '--force'], {
+          backup: { repository, name: v.name, claim: true },
         }),
     },
     prune: {

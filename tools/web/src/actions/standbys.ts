@@ -29,6 +29,7 @@ const following = (action: Api['StandbyAction'], name: string, v: Values) =>
       flag('mirror', v.mirror),
       flag('timeout', v.timeout),
       !!v.replace && '--replace',
+      !!v.force && '--force',
     ],
     {
       repository: v.repository,
@@ -36,6 +37,7 @@ const following = (action: Api['StandbyAction'], name: string, v: Values) =>
       mirror: numberOf(v.mirror),
       timeout: numberOf(v.timeout),
       replace: !!v.replace,
+      force: !!v.force,
     },
   );
 
@@ -87,7 +89,7 @@ export const handOverAction = (name: string): Action => ({
   role,
   applies: repositories.value.length > 0 && !standbys.value.some((one) => one.name === name && one.backup),
   danger: true,
-  text: 'It shuts down, is backed up, and becomes a standby. Then fail over at the other site.',
+  text: 'Once another site has shown that it is ready, the VM shuts down, is backed up, and becomes a standby. Then fail over there.',
   fields: [
     repositoryField(),
     lagField(),
@@ -100,6 +102,7 @@ export const handOverAction = (name: string): Action => ({
       value: '300',
       hint: 'After that the guest is powered off.',
     },
+    { key: 'force', label: 'Do not wait for another site', type: 'check' },
   ],
   plan: (v) => following('hand-over', name, v),
   next: () => '#/backups',
@@ -148,7 +151,8 @@ export const standbyActions = ({ name, ready, time, lag_max }: Api['StandbySumma
         },
         networksField('Only for networks that have another name here.'),
       ],
-      note: (v) => v.site === 'lost' && `All writes after ${date(time ?? 0)} are lost.`,
+      note: (v) =>
+        v.site === 'lost' && `All writes after ${date(time ?? 0)} are lost, unless a newer backup is in reach.`,
       problem,
       plan: (v) => starting('fail-over', name, v),
       next: () => url`#/vms/${name}`,

@@ -100,7 +100,7 @@ export function vmActions(vm: Vm) {
       label: 'Rename',
       title: `Rename ${name}`,
       role,
-      text: `${isOff ? '' : 'It has to be shut down first. '}It keeps its volumes, addresses and schedules. Earlier backups keep the old name, and count as those of any VM that takes it.`,
+      text: `${isOff ? '' : 'It has to be shut down first. '}It keeps its volumes, addresses, schedules and backups.`,
       fields: [{ ...NAME, value: name }],
       next: (v) => url`#/vms/${v.name}`,
       plan: (v) => call<'Renaming'>(['vm', 'rename', name, v.name], 'POST', `${path}/rename`, { to: v.name }),

@@ -3,7 +3,7 @@
 import { computed, signal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
 import { messageOf, url } from '../format';
-import { backupSettings, live, repositories, tasks } from '../state';
+import { allVolumes, backupSettings, live, repositories, tasks, vms } from '../state';
 import type { Api, Backup } from '../types';
 import { base, get, useGet } from './client';
 
@@ -12,14 +12,29 @@ const FRESH_SECONDS = 300;
 const listing = signal<{ backups?: Backup[]; errors: string[] }>({ errors: [] });
 let listed = '';
 
+/** The VMs and volumes of listed backups that were renamed or deleted since. */
+const gone = computed(() => {
+  const present = new Set([
+    ...vms.value.map((one) => `vm ${one.name}`),
+    ...allVolumes.value.map((one) => `volume ${one.name}`),
+  ]);
+  const owners = (listing.value.backups ?? []).flatMap((one) =>
+    one.belongs_to ? [`${one.vm ? 'vm' : 'volume'} ${one.belongs_to}`] : [],
+  );
+  return [...new Set(owners)].filter((owner) => !present.has(owner)).join();
+});
+
 /** Changes whenever the list may have. */
 const cause = computed(() =>
   JSON.stringify([
     backupSettings.value,
     base.value,
+    gone.value,
     // The settings have the runs of schedules.
     tasks.value
-      .filter((task) => /backup|each-vm|standby$/.test(task.kind) && task.kind !== 'scheduled-backup' && task.ended)
+      .filter(
+        (task) => /backup|restore|each-vm|standby$/.test(task.kind) && task.kind !== 'scheduled-backup' && task.ended,
+      )
       .map((task) => task.number),
   ]),
 );

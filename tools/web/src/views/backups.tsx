@@ -20,8 +20,8 @@ const existing = computed(() => ({ vms: new Set(namesOf(vms.value)), volumes: ne
 type Named = { name: string; vm: boolean };
 const listOf = (one: Named) => (one.vm ? 'vms' : 'volumes');
 const exists = (one: Named) => existing.value[listOf(one)].has(one.name);
-const subject = (one: Named) =>
-  exists(one) ? (
+const subject = (one: Named, isHere = exists(one)) =>
+  isHere ? (
     <LinkTo list={listOf(one)} name={one.name} />
   ) : (
     <>
@@ -29,14 +29,15 @@ const subject = (one: Named) =>
     </>
   );
 
+const nameOf = (one: Backup) => one.belongs_to ?? one.name;
 const COLUMNS: Column<Backup>[] = [
-  { title: 'Name', cell: subject, sort: (one) => one.name },
+  { title: 'Name', cell: (one) => subject({ ...one, name: nameOf(one) }, !!one.belongs_to), sort: nameOf },
   { title: 'Kind', width: 90, from: 520, cell: (one) => (one.vm ? 'VM' : 'Volume') },
   { title: 'Taken', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.time },
   { title: 'Repository', from: 900, cell: (one) => one.repository },
   { title: 'Data', width: 100, from: 620, kind: 'number', cell: (one) => bytes(one.data), sort: (one) => one.data },
   { title: 'Added', width: 100, from: 720, kind: 'number', cell: (one) => bytes(one.added), sort: (one) => one.added },
-  menuColumn((one) => `the backup of ${one.name}`, backupActions),
+  menuColumn((one) => `the backup of ${nameOf(one)}`, backupActions),
 ];
 
 const OF_SCHEDULES: Column<Api['BackupSchedule']>[] = [
@@ -107,7 +108,9 @@ export function BackupList() {
   const { backups, errors } = useBackups();
   const schedules = backupSettings.value?.schedules ?? [];
   const matches = matcher(parameter('q'));
-  const rows = backups?.filter((one) => matches(one.name) && !(parameter('show') && exists(one))) ?? [];
+  const rows =
+    backups?.filter((one) => (matches(one.name) || matches(nameOf(one))) && !(parameter('show') && one.belongs_to)) ??
+    [];
   if (!repositories.value.length)
     return (
       <Page title="Backups">

@@ -117,15 +117,17 @@ export function Timeline({ of }: { of: Subject }) {
         actions: () => snapshotActions(of, one.name),
       }),
     ),
-    ...(backups ?? []).filter(isMine).map(
-      (one): Moment => ({
-        ...one,
-        kind: 'backup',
-        name: `Backup in ${one.repository}`,
-        kept: one.scheduled ? 'By schedule' : 'Until deleted',
-        actions: () => backupActions(one),
-      }),
-    ),
+    ...(backups ?? [])
+      .filter(({ belongs_to, vm }) => isMine({ name: belongs_to ?? '', vm }))
+      .map(
+        (one): Moment => ({
+          ...one,
+          kind: 'backup',
+          name: `Backup in ${one.repository}`,
+          kept: one.scheduled && !one.orphaned ? 'By schedule' : 'Until deleted',
+          actions: () => backupActions(one),
+        }),
+      ),
   ].sort((a, b) => b.time - a.time);
   const keeps = (keep: Api['Retention'] = {}) => (scheduleText(keep) ? `Keeps ${scheduleText(keep)}` : 'No schedule');
   return (

@@ -22,7 +22,7 @@ use crate::caller::Caller;
 /// The directory of locks.
 pub(super) const LOCKS: &str = "locks";
 /// How many files or parts are fetched at a time.
-pub(super) const READERS: usize = 8;
+pub(in crate::backup) const READERS: usize = 8;
 
 /// What has happened in a backup or a prune.
 #[derive(Default)]

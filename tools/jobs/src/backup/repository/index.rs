@@ -72,6 +72,15 @@ impl Index {
 
     /// The files of a backup, as far as its directories can be read.
     pub(in crate::backup) fn files(&self, backup: &Backup) -> Result<Files> {
+        self.walk(backup, true)
+    }
+
+    /// The same without its disks.
+    pub(in crate::backup) fn top_files(&self, backup: &Backup) -> Result<Files> {
+        self.walk(backup, false)
+    }
+
+    fn walk(&self, backup: &Backup, descends: bool) -> Result<Files> {
         let root = self
             .tree(&backup.tree)
             .context("its directory is damaged or missing")?;
@@ -88,7 +97,7 @@ impl Index {
             for node in found {
                 let path = format!("{dir}{}", node.name);
                 match node.subtree {
-                    Some(tree) => dirs.push((path + "/", tree)),
+                    Some(tree) => dirs.extend(descends.then(|| (path + "/", tree))),
                     None => drop(nodes.insert(path, node)),
                 }
             }

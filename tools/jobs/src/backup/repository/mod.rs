@@ -4,24 +4,28 @@
 //! of its VM or volume. Paths in this module are relative to that directory.
 //!
 //! * `backend`: the files as the library sees them; `index`: what it reads; `patch`: only the parts that a volume lacks
-//! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack; `listing`: what standbys poll
+//! * `writer`, `packer`: the files and the packs of a new backup; `pack`: the format of a pack
+//! * `tags`: the ancestry of a backup; `markers`: the records of failovers; `receipts`: what standbys say about themselves
 //! * `lock`, `mend`, `prune`: sharing a repository, getting over damage, and freeing space; `cipher`: what these write with
 
 mod backend;
 mod cipher;
 mod index;
-mod listing;
 mod lock;
+mod markers;
 mod mend;
 mod pack;
 mod packer;
 mod patch;
 mod prune;
+mod receipts;
+mod tags;
 mod writer;
 
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail};
+pub(super) use backend::READERS;
 use backend::{Backend, guard};
 use cipher::{Cipher, hash};
 pub(super) use index::{Files, Index};
@@ -33,7 +37,7 @@ use rustic_core::{
     TreeId,
 };
 use serde::{Deserialize, Serialize};
-use unibody_state::BackupRepository;
+use unibody_state::{Ancestry, BackupRepository};
 pub(super) use writer::{Entry, Writer};
 
 use super::storage::CONFIG;
@@ -59,15 +63,18 @@ pub struct Label {
     pub scheduled: bool,
     /// Seconds since 1970.
     pub time: u64,
-    /// The cluster that has made it, for a VM. Older versions leave it out.
+    /// The cluster that has made it. Older versions leave it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// That cluster has stopped the VM for good, so that another can start it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub handed_over: bool,
-    /// It repeats such a backup, and that cluster runs the VM from now on.
+    /// It repeats the backup that a failover has started, and that cluster runs the VM from now on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub taken_over: bool,
+    /// Whose it is, and what it continues. A catalog derives this for the backups of older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ancestry: Option<Ancestry>,
 }
 
 impl Label {
@@ -89,11 +96,17 @@ pub struct Backup {
     pub data: u64,
     /// The bytes by which it has enlarged the repository.
     pub added: u64,
+    /// In a list: the present name of its VM or volume, if this site has that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub belongs_to: Option<String>,
+    /// In a list: a schedule of this site has made it, but none will forget it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub orphaned: bool,
     #[serde(skip)]
     tree: TreeId,
     /// Its time in nanoseconds, or more if an earlier backup claims a later one. So no clock can make an old one the newest.
     #[serde(skip)]
-    order: i128,
+    pub(super) order: i128,
 }
 
 impl Backup {
@@ -122,10 +135,17 @@ impl Backup {
                     .map(str::to_owned),
                 handed_over: snapshot.tags.contains(HANDED_OVER),
                 taken_over: snapshot.tags.contains(TAKEN_OVER),
+                ancestry: tags::read(
+                    Vec::from_iter(snapshot.tags.iter())
+                        .iter()
+                        .map(|tag| tag.as_str()),
+                ),
                 time: snapshot.time.timestamp().as_second().try_into().ok()?,
             },
             data: summary.map_or(0, |summary| summary.total_bytes_processed),
             added: summary.map_or(0, |summary| summary.data_added_packed),
+            belongs_to: None,
+            orphaned: false,
             tree: snapshot.tree,
         })
     }
@@ -232,7 +252,7 @@ impl Repository {
     }
 
     /// Like `backups`, but reads only the files with wanted ids.
-    fn backups_where(&self, is_wanted: impl Fn(Id) -> bool + Sync) -> Result<Vec<Backup>> {
+    pub(super) fn backups_where(&self, is_wanted: impl Fn(Id) -> bool + Sync) -> Result<Vec<Backup>> {
         let read = |id: Id| match self.backend.read(FileType::Snapshot, &id) {
             Ok(sealed) => anyhow::Ok(Some((id, sealed))),
             // A failed read is an error unless the backup was just forgotten: an older backup must not pass for the newest.
@@ -269,11 +289,9 @@ impl Repository {
         Ok(backups)
     }
 
-    /// The backups of one VM, oldest first.
-    pub(super) fn backups_of_vm(&self, name: &str) -> Result<Vec<Backup>> {
-        let mut backups = self.backups()?;
-        backups.retain(|one| one.label.vm && one.label.name == name);
-        Ok(backups)
+    /// Fails if the repository is out of reach, or a signal has arrived.
+    pub(super) fn check_reachable(&self) -> Result<()> {
+        self.backend.check_reachable()
     }
 
     /// The files of the backups that [`Repository::backups`] has left out as damaged.
@@ -384,6 +402,9 @@ impl Repository {
         for tag in tags.chain(more.into_iter().flatten()) {
             snapshot.tags.add(tag.to_owned());
         }
+        for tag in label.ancestry.iter().flat_map(tags::write) {
+            snapshot.tags.add(tag);
+        }
         if let Some(last) = after.filter(|last| last.order >= time.as_nanosecond()) {
             snapshot
                 .tags
@@ -425,45 +446,6 @@ impl Repository {
             return Err(lost);
         }
         Ok(backup)
-    }
-
-    /// Repeats the backup of a handover as one of this site, so that no other site starts the VM. Of two that try, each sees the
-    /// other or is seen by it.
-    pub(super) fn take_over(&self, handover: &Backup, site: &str) -> Result<()> {
-        let _lock = self.lock()?;
-        let sealed = self.backend.read(FileType::Snapshot, &handover.id.parse()?)?;
-        let mut snapshot = self
-            .cipher
-            .open_json::<SnapshotFile>(&sealed)?
-            .context("the backup is damaged")?;
-        snapshot.tags = Default::default();
-        for tag in [
-            TAG,
-            "vm",
-            TAKEN_OVER,
-            &format!("{SITE}{site}"),
-            &format!("{ORDER}{}", handover.order.saturating_add(1)),
-        ] {
-            snapshot.tags.add(tag.to_owned());
-        }
-        snapshot
-            .summary
-            .iter_mut()
-            .for_each(|summary| summary.data_added_packed = 0);
-        let sealed = self.cipher.seal_json(&snapshot)?;
-        self.backend.write(FileType::Snapshot, &hash(&sealed), &sealed)?;
-        let all = self.backups_of_vm(&handover.label.name)?;
-        let later = all.iter().filter(|one| one.order > handover.order);
-        let (own, others): (Vec<_>, Vec<_>) =
-            later.partition(|one| one.label.taken_over && one.label.site.as_deref() == Some(site));
-        if !others.is_empty() {
-            self.forget(&own)?;
-            bail!(
-                "another site takes VM {} over at the same time: see `unibody status` there",
-                handover.label.name
-            );
-        }
-        Ok(())
     }
 
     /// Removes backups. Their data stays until [`Repository::prune`], so this disturbs nobody and needs no lock.

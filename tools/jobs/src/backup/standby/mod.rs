@@ -1,38 +1,40 @@
-//! The tasks of a standby. `round` applies a backup.
+//! The tasks of a standby. `round` applies a backup, `switch` moves the VM between sites.
 //!
 //! Invariants:
 //! * A volume is written only while the standby owns it. The snapshots of the recovery point stay until the next one is committed.
 //! * A failover starts the VM only after its volumes were restored to that point.
-//! * Without `force`, a VM starts only from the backup by which the other site has handed it over, and only if none is newer.
-//!   The site that starts it first writes a newer one.
+//! * Without `force`, a VM starts only from the backup by which the other site has handed it over, and only if nobody has gone on
+//!   from that. The site that starts it first writes a marker.
+//! * Without `force`, a standby never becomes another VM.
 
 mod round;
+mod switch;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use unibody_client::api::VmDefinition;
+use unibody_client::ancestry::{Listed, Site, Tree, is_related, place_of, replacement, wanted};
 use unibody_client::snapshots::Kind;
-use unibody_client::standby::{Listed, StandbyAction, StandbyWork};
+use unibody_client::standby::{StandbyAction, StandbyWork};
+use unibody_client::tasks::runner::{Poll, Polled};
 use unibody_client::{Client, Target};
 use unibody_state::{
-    BackupJob, IMAGE_SNAPSHOT, RecoveryPoint, STANDBY_PREFIX, Standby, StandbyCommand, StandbySettings,
+    IMAGE_SNAPSHOT, RecoveryPoint, STANDBY_PREFIX, Standby, StandbyCommand, StandbySettings,
 };
 use unibody_vmm_adapter::VmSpec;
 
 use super::access::{Access, open_known};
-use super::repository::{Backup, Repository};
-use super::store::{Occasion, definition, store};
+use super::catalog::Catalog;
+use super::repository::Repository;
+use super::store::definition;
+use super::tracking;
 use crate::caller::Caller;
 use crate::clones::renamed;
-use crate::vm::kills::Kills;
 
 /// The default for [`StandbySettings::lag_max`].
 const LAG_MAX: u32 = 3600;
-/// The default for [`StandbyWork::timeout`].
-const STOP_SECONDS: u64 = 300;
 /// How long a node may take to notice that a round has disconnected.
 const NOTICED: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
@@ -57,7 +59,7 @@ pub(crate) fn run(work: &StandbyWork, target: &Target, caller: &Caller) -> Resul
     };
     match work.action {
         StandbyAction::Follow => job.follow(),
-        StandbyAction::Sync => Ok(json!(job.sync()?.0)),
+        StandbyAction::Sync => job.finish(job.sync(&job.repository()?)?),
         StandbyAction::Test => job.test(),
         StandbyAction::HandOver => job.hand_over(),
         StandbyAction::FailOver => job.fail_over(),
@@ -65,14 +67,25 @@ pub(crate) fn run(work: &StandbyWork, target: &Target, caller: &Caller) -> Resul
     }
 }
 
-/// Brings the listing of a repository up to date.
-pub(crate) fn poll(
-    location: &str,
-    known: &[Listed],
-    target: &Target,
-    caller: &Caller,
-) -> Result<Vec<Listed>> {
-    open_known(target, location, caller)?.update_listing(known)
+/// Brings the listing of a repository up to date, and records forced failovers in it.
+pub(crate) fn poll(order: &Poll, target: &Target, caller: &Caller) -> Result<Polled> {
+    let repository = open_known(target, &order.location, caller)?;
+    let mut listing = repository.update_listing(&order.known)?;
+    if let Some(site) = order.site.as_ref().filter(|_| !order.unannounced.is_empty()) {
+        for branch in &order.unannounced {
+            // An alert says that it is still missing.
+            repository.announce(&listing, site, branch).ok();
+        }
+        listing = repository.update_listing(&listing)?;
+    }
+    let receipts = order
+        .wants_receipts
+        .then(|| repository.receipts(None))
+        .transpose()?;
+    Ok(Polled {
+        listing,
+        receipts: receipts.unwrap_or_default(),
+    })
 }
 
 impl Job<'_> {
@@ -96,18 +109,27 @@ impl Job<'_> {
     }
 
     fn settings(&self, old: Option<&Standby>) -> Result<StandbySettings> {
+        let is_leaving = old.is_some_and(|old| old.is_leaving);
         let old = old.map(|old| &old.settings);
         let location = self
             .work
             .repository
             .clone()
             .or(old.map(|old| old.repository.clone()));
+        let access = Access {
+            location,
+            ..Access::default()
+        };
+        let repository = access.location(&self.target.backup_settings()?)?;
+        if let Some(old) = old.filter(|old| is_leaving && old.repository != repository) {
+            bail!(
+                "{} is being handed over through {}: finish that there, or cancel it with `unibody standby remove`",
+                self.name,
+                old.repository
+            );
+        }
         Ok(StandbySettings {
-            repository: Access {
-                location,
-                ..Access::default()
-            }
-            .location(&self.target.backup_settings()?)?,
+            repository,
             lag_max: self
                 .work
                 .lag_max
@@ -160,6 +182,7 @@ impl Job<'_> {
             time: crate::now().as_secs(),
             definition,
             snapshots,
+            ancestry: None,
         };
         self.change(StandbyCommand::Advance(point.clone()))
             .map(|()| point)
@@ -208,16 +231,34 @@ impl Job<'_> {
         open_known(self.target, &self.standby()?.settings.repository, self.caller)
     }
 
-    fn sync(&self) -> Result<(round::Applied, Repository)> {
-        let repository = self.repository()?;
-        Ok((self.round(&self.standby()?, &repository)?, repository))
+    /// This site, and the backups with an exact ancestry for the VM.
+    fn catalog(&self, repository: &Repository) -> Result<(Site, Catalog)> {
+        let site = tracking::site(self.target, Some(self.name))?;
+        let point = self
+            .client
+            .standby(self.name)?
+            .and_then(|standby| standby.point?.ancestry);
+        let subject = point.as_ref().map(|point| &*point.subject);
+        let subject = subject.or(site.named(self.name, true).map(|own| &*own.id));
+        let catalog = repository.catalog(Some((self.name, subject)))?;
+        Ok((site, catalog))
     }
 
-    fn site(&self) -> Result<String> {
-        self.client
-            .status()?
-            .site
-            .context("this cluster has no identity yet: try again")
+    fn sync(&self, repository: &Repository) -> Result<round::Applied> {
+        self.round(&self.standby()?, repository, None)
+    }
+
+    /// Ends a task after its round. The standby takes the name that its VM has at the other site.
+    fn finish(&self, applied: round::Applied) -> Result<Value> {
+        let (name, new) = (self.name, &applied.backup.label.name);
+        if new != name {
+            self.caller
+                .warn(match self.change(StandbyCommand::Rename(new.clone())) {
+                    Ok(()) => format!("the standby {name} is now {new}, as its VM is at the other site"),
+                    Err(why) => format!("the VM is {new} at the other site, and stays {name} here: {why:#}"),
+                });
+        }
+        Ok(json!(applied))
     }
 
     fn is_ready(&self) -> Result<bool> {
@@ -236,17 +277,14 @@ impl Job<'_> {
             self.settings(old.as_ref())?,
             old.take_if(|old| old.is_leaving && self.work.replace).is_some(),
         );
-        let mut new = Standby {
-            settings,
-            point: old.as_ref().and_then(|old| old.point.clone()),
-            volumes: old.map(|old| old.volumes).unwrap_or_default(),
-            is_leaving: false,
-        };
+        let (point, owns_volumes) = old
+            .map(|old| (old.point, !old.volumes.is_empty()))
+            .unwrap_or_default();
         let vm = status
             .vms
             .iter()
             .find(|vm| vm.name == name)
-            .filter(|_| new.point.is_none());
+            .filter(|_| point.is_none());
         ensure!(
             vm.is_none() || self.work.replace,
             "this site has a VM {name}. If it runs at the other site now, --replace makes this one its standby, and keeps its disks as a snapshot"
@@ -259,38 +297,75 @@ impl Job<'_> {
             vm.is_none_or(|vm| vm.node.is_none()),
             "VM {name} runs here: stop it first, with `unibody vm stop {name}`"
         );
-        let repository = open_known(self.target, &new.settings.repository, self.caller)?;
-        let backups = repository.backups_of_vm(name)?;
-        // A repeated `--replace` finds the point of its first attempt, which has no backup.
-        if let Some(point) = new
-            .point
-            .as_mut()
-            .filter(|point| self.work.replace && point.backup.is_some())
+        let repository = open_known(self.target, &settings.repository, self.caller)?;
+        let (site, catalog) = self.catalog(&repository)?;
+        let chosen = match self.work.replace {
+            true => self.replacement(point.as_ref(), &site, &catalog)?,
+            false => self.wanted(point.as_ref(), &site, &catalog, &settings.repository)?,
+        };
+        for other in status
+            .standbys
+            .iter()
+            .filter(|other| is_new && other.name != name)
         {
-            let mut labels = backups.iter().map(|one| &one.label);
-            let third = labels.rfind(|one| ![&None, &point.site, &status.site].contains(&&one.site));
-            let third = third.with_context(|| format!("no third site has backed up {name}: run `unibody backup run {name}` there, or leave out --replace"))?;
-            point.site.clone_from(&third.site);
-            self.change(StandbyCommand::Advance(point.clone()))?;
+            let followed = self
+                .client
+                .standby(&other.name)?
+                .and_then(|other| other.point?.ancestry);
+            ensure!(
+                followed.is_none_or(|followed| !is_related(&followed, &chosen.ancestry)),
+                "the standby {0} follows this VM already: `unibody standby sync {0}` updates and renames it",
+                other.name
+            );
         }
-        new.point = new.point.or(vm.map(|_| RecoveryPoint {
-            site: status.site.clone(),
-            ..RecoveryPoint::default()
-        }));
-        self.wanted(&new, status.site.as_deref(), &backups)?;
         if was_leaving {
             self.change(StandbyCommand::End { start: false })?;
         }
-        if vm.is_some() && new.volumes.is_empty() {
+        if vm.is_some() && !owns_volumes {
             let kept = format!("before-standby-{}", chrono::Utc::now().format("%Y%m%d-%H%M%S"));
             self.target.take_snapshot(Kind::Vm, name, &kept, None)?;
             self.caller.warn(format!("the snapshot {kept} has the disks as this site left them: delete it when you no longer need it"));
         }
-        self.change(StandbyCommand::Follow(new.settings))?;
+        self.change(StandbyCommand::Follow(settings))?;
         if vm.is_some() {
             self.adopt()?;
         }
-        Ok(json!(self.round(&self.standby()?, &repository)?))
+        let chosen = self.work.replace.then_some(&*chosen.id);
+        self.finish(self.round(&self.standby()?, &repository, chosen)?)
+    }
+
+    /// The backup to which `--replace` changes.
+    fn replacement<'a>(
+        &self,
+        point: Option<&RecoveryPoint>,
+        site: &Site,
+        catalog: &'a Catalog,
+    ) -> Result<&'a Listed> {
+        let (name, all) = (self.name, &catalog.listed);
+        let applied = point.filter(|point| point.backup.is_some());
+        let place = point.and_then(|point| place_of(name, point, site, all));
+        let own = site.named(name, true);
+        let place = place.or_else(|| Tree::of(all, &own?.id).place(site, own?));
+        let subject = place
+            .as_ref()
+            .map(|place| &*place.subject)
+            .or(own.map(|own| &*own.id));
+        let present = applied.and_then(|point| wanted(name, Some(point), site, all).ok()?);
+        let chosen = replacement(name, (subject, present), site, all).with_context(|| match applied {
+            Some(_) => format!("no third site has backed up {name}: run `unibody backup run {name}` there, or leave out --replace"),
+            None => format!("the repository has no current backup of VM {name} from another site: run `unibody backup run {name}` there. If this site has replaced that copy, as by a forced failover, run `unibody backup claim {name}` there"),
+        })?;
+        if subject.is_some()
+            && !place
+                .as_ref()
+                .is_some_and(|place| is_related(place, &chosen.ancestry))
+        {
+            let risk =
+                format!("{chosen} may be of another VM than this site's {name}, whose disks it overwrites");
+            ensure!(self.work.force, "{risk}: add --force if that is meant");
+            self.caller.warn(risk);
+        }
+        Ok(chosen)
     }
 
     fn test(&self) -> Result<Value> {
@@ -325,139 +400,6 @@ impl Job<'_> {
         Ok(json!({ "vm": name, "time": point.time }))
     }
 
-    fn hand_over(&self) -> Result<Value> {
-        let (name, old) = (self.name, self.client.standby(self.name)?);
-        ensure!(
-            old.as_ref().is_none_or(|old| old.is_leaving),
-            "{name} is a standby already: see `unibody standby list`"
-        );
-        let settings = self.settings(old.as_ref())?;
-        let repository = open_known(self.target, &settings.repository, self.caller)?;
-        let job = BackupJob {
-            name: name.into(),
-            vm: true,
-            location: settings.repository.clone(),
-        };
-        let (seconds, kills) = (
-            self.work.timeout.unwrap_or(STOP_SECONDS),
-            Kills::watch(self.client, name)?,
-        );
-        self.client.stop_vm(name, seconds)?;
-        while self.client.vm(name)?.summary.node.is_some() {
-            self.caller.check()?;
-            std::thread::sleep(PAUSE);
-        }
-        let killed = kills.was_killed();
-        self.caller.warn_if(killed.then(|| format!("VM {name} was killed, because its guest did not shut down within {seconds} s. Its disks are as after a power cut")));
-        self.change(StandbyCommand::Leave(settings))?;
-        let (earlier, site) = (old.and_then(|old| old.point), self.client.status()?.site);
-        // An earlier attempt may have made the backup, and the other site may run the VM by now. Another would pass for the newest.
-        let backups = repository.backups_of_vm(name)?;
-        let is_overtaken = backups.iter().any(|Backup { label, .. }| {
-            !label.is_from(&site) && earlier.as_ref().is_some_and(|point| label.time > point.time)
-        });
-        let made = backups.into_iter().rfind(|Backup { label, .. }| {
-            label.handed_over
-                && label.site == site
-                && earlier.as_ref().is_some_and(|point| label.time >= point.time)
-        });
-        ensure!(
-            made.is_some() || !is_overtaken,
-            "another site has run {name} meanwhile: use `unibody standby follow {name} --replace`"
-        );
-        let is_ready = self.is_ready()?;
-        let point = earlier.filter(|_| is_ready).map_or_else(|| self.adopt(), Ok)?;
-        let backup = match made {
-            Some(backup) => backup,
-            None => {
-                store(
-                    self.target,
-                    &repository,
-                    &job,
-                    (Occasion::Handover, false),
-                    self.caller,
-                )?
-                .backup
-            }
-        };
-        self.change(StandbyCommand::Advance(RecoveryPoint {
-            backup: Some(backup.id.clone()),
-            ..point
-        }))?;
-        // `killed` is true or null, never false: an earlier attempt may have killed the VM.
-        Ok(json!({ "vm": name, "backup": backup, "killed": killed.then_some(true) }))
-    }
-
-    fn fail_over(&self) -> Result<Value> {
-        let (name, mut handover) = (self.name, None);
-        if !self.work.force {
-            let force = "If that site is lost, make sure that the VM does not run there, and add --force";
-            let (applied, repository) = self
-                .sync()
-                .with_context(|| format!("the last backup of the other site was not applied. {force}"))?;
-            ensure!(
-                applied.is_handed_over,
-                "the other site may still run {name}: first run `unibody standby hand-over {name}` there. {force}"
-            );
-            handover = Some((applied.backup, repository));
-        }
-        let point = self.point()?;
-        let spec = self.mapped(VmSpec::parse_unplaced(&point.definition)?)?;
-        let vms = self.client.status()?.vms;
-        ensure!(
-            vms.iter().all(|vm| vm.name != name
-                || vm
-                    .volumes
-                    .iter()
-                    .any(|volume| point.snapshots.contains_key(volume))),
-            "this site has another VM with the name {name}: delete it first"
-        );
-        self.restore(&point)?;
-        self.client
-            .define_vm(name, &VmDefinition::replacing(None, spec.to_toml()?))?;
-        if let Some((backup, repository)) = handover {
-            repository
-                .take_over(&backup, &self.site()?)
-                .context("the failover was not recorded in the repository, which --force skips")?;
-        }
-        let volumes = self.standby()?.volumes;
-        self.change(StandbyCommand::End { start: true })?;
-        for volume in &volumes {
-            let released = self.release(volume, !point.snapshots.contains_key(volume));
-            self.caller.warn_if(
-                released
-                    .err()
-                    .map(|why| format!("volume {volume} keeps a snapshot: {why:#}")),
-            );
-        }
-        if self
-            .target
-            .backup_settings()
-            .is_ok_and(|all| !all.schedules.iter().any(|one| one.job.vm && one.job.name == name))
-        {
-            self.caller.warn(format!(
-                "this site does not back {name} up yet: see `unibody backup schedule --help`"
-            ));
-        }
-        Ok(json!({ "vm": name, "time": point.time }))
-    }
-
-    /// Takes back this site's handover. Fails if another site has the VM.
-    fn revoke(&self) -> Result<()> {
-        let (name, repository, site) = (self.name, self.repository()?, self.site()?);
-        let is_here = |one: &Backup| one.label.is_from(&Some(site.clone()));
-        // An earlier attempt to take the handover back may have lost a race against another site.
-        match repository
-            .backups_of_vm(name)?
-            .iter()
-            .rfind(|one| !(one.label.taken_over && is_here(one)))
-        {
-            Some(last) if !is_here(last) => bail!("another site has taken it over"),
-            Some(last) if last.label.handed_over => repository.take_over(last, &site),
-            _ => Ok(()),
-        }
-    }
-
     fn remove(&self) -> Result<Value> {
         let (
             name,
@@ -473,9 +415,8 @@ impl Job<'_> {
             !(self.work.volumes && has_vm),
             "VM {name} has these volumes: first run `unibody vm delete {name}`, or leave out --volumes"
         );
-        if has_vm && !self.work.force {
-            self.revoke()
-                .with_context(|| format!("VM {name} could then run at two sites. Run `unibody vm delete {name}` first, or add --force"))?;
+        if has_vm {
+            self.keep_vm(point.as_ref())?;
         }
         match point.as_ref().filter(|_| !self.work.volumes && !is_leaving) {
             Some(point) if self.is_ready()? => self.restore(point)?,

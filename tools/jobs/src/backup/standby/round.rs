@@ -5,15 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 use unibody_client::Serving;
+use unibody_client::ancestry::{Listed, Receipt, Site, wanted};
 use unibody_client::api::NewVolume;
-use unibody_client::standby::{StandbyAction, wanted};
+use unibody_client::standby::StandbyAction;
 use unibody_client::status::VolumeStatus;
+use unibody_client::text::size;
 use unibody_state::{RecoveryPoint, Standby, StandbyCommand};
+use unibody_vmm_adapter::VmSpec;
 
 use super::Job;
+use crate::backup::catalog::Catalog;
 use crate::backup::manifest::{DEFINITION, Disk, Manifest};
 use crate::backup::overwrite::{self, Local, Traffic};
 use crate::backup::repository::{Backup, Files, Index, Repository};
@@ -29,7 +33,7 @@ pub(super) struct Applied {
     pub(super) backup: Backup,
     #[serde(flatten)]
     traffic: Traffic,
-    /// Another site has handed the VM over by this backup, and there is no newer one.
+    /// Another site has handed the VM over by this backup.
     #[serde(skip)]
     pub(super) is_handed_over: bool,
 }
@@ -57,22 +61,68 @@ impl Contents {
 impl Job<'_> {
     pub(super) fn wanted<'a>(
         &self,
-        standby: &Standby,
-        site: Option<&str>,
-        all: &'a [Backup],
-    ) -> Result<&'a Backup> {
-        let found = wanted(
-            self.name,
-            standby,
-            site,
-            &Vec::from_iter(all.iter().map(Backup::listed)),
-        );
-        found.map(|at| &all[at]).with_context(|| {
-            format!(
-                "{0} has no current backup of VM {1} from another site: run `unibody backup run {1}` there",
-                standby.settings.repository, self.name
-            )
-        })
+        point: Option<&RecoveryPoint>,
+        site: &Site,
+        catalog: &'a Catalog,
+        location: &str,
+    ) -> Result<&'a Listed> {
+        let name = self.name;
+        match wanted(name, point, site, &catalog.listed) {
+            Ok(Some(backup)) => Ok(backup),
+            Ok(None) => bail!(
+                "{location} has no current backup of VM {name} from another site: run `unibody backup run {name}` there"
+            ),
+            Err(heads) => bail!(
+                "VM {name} has gone on at several places, as {heads} show: run `unibody backup claim {name}` where the real one is, or follow the newest with --replace"
+            ),
+        }
+    }
+
+    /// Says why a newer backup with the standby's name is not applied.
+    fn explain_newer(&self, backup: &Listed, site: &Site, all: &[Listed]) {
+        let (name, own) = (self.name, &backup.ancestry);
+        let newest = all
+            .iter()
+            .rfind(|one| one.vm && one.name == name && !one.taken_over);
+        if let Some(newest) = newest.filter(|one| one.order > backup.order && one.site != site.id) {
+            self.caller.warn(match newest.ancestry.subject == own.subject {
+                true => format!("the newer backup {newest} is of another branch, and is not applied: see `unibody backup list {name}`"),
+                false => format!("the newer backup {newest} is of another VM, which has got the name. The standby keeps the one that it has"),
+            });
+        }
+    }
+
+    /// Tells a site that wants to hand the VM over how far this one is. `None` for a round that begins.
+    fn report(
+        &self,
+        repository: &Repository,
+        (site, backup): (&Site, &Listed),
+        outcome: Option<Result<(), String>>,
+    ) {
+        let has_memory = || {
+            let (spec, nodes) = (
+                VmSpec::parse_unplaced(&self.point()?.definition)?,
+                self.client.status()?.nodes,
+            );
+            let fits = nodes
+                .iter()
+                .any(|node| node.alive && node.memory_free >= spec.memory.0);
+            ensure!(fits, "no node has {} of memory free", size(spec.memory.0));
+            Ok(())
+        };
+        let outcome =
+            outcome.map(|outcome| outcome.and_then(|()| has_memory().map_err(|why| format!("{why:#}"))));
+        let own = site.named(self.name, true).and_then(|own| own.tracking.as_ref());
+        let receipt = Receipt {
+            site: site.id.clone().unwrap_or_default(),
+            subject: backup.ancestry.subject.clone(),
+            backup: backup.id.clone(),
+            is_busy: outcome.is_none(),
+            obstacle: outcome.and_then(Result::err),
+            ended: own.map(|own| own.ancestry.at.clone()),
+        };
+        // A site that may only read the repository can still follow.
+        repository.leave_receipt(&receipt).ok();
     }
 
     /// Finds out what an existing volume has. `base` is the backup of the point, or else this site's last one.
@@ -155,49 +205,73 @@ impl Job<'_> {
         )
     }
 
-    pub(super) fn round(&self, standby: &Standby, repository: &Repository) -> Result<Applied> {
+    /// Applies the backup with the identity `chosen`, or else the one that the standby should have.
+    pub(super) fn round(
+        &self,
+        standby: &Standby,
+        repository: &Repository,
+        chosen: Option<&str>,
+    ) -> Result<Applied> {
         ensure!(
             !standby.is_leaving,
             "its handover has not finished: repeat `unibody standby hand-over {}`",
             self.name
         );
-        let (_lock, status, point) = (
-            repository.lock_to_read()?,
-            self.client.status()?,
-            standby.point.as_ref(),
-        );
-        let backups = repository.backups_of_vm(self.name)?;
-        let backup = self.wanted(standby, status.site.as_deref(), &backups)?;
-        // An earlier attempt at a failover may have taken the VM over.
-        let is_newest = backups
-            .iter()
-            .rfind(|one| !one.label.taken_over || one.label.site != status.site)
-            .is_some_and(|last| last.id == backup.id);
+        let (_lock, (site, catalog)) = (repository.lock_to_read()?, self.catalog(repository)?);
+        let (point, all) = (standby.point.as_ref(), &catalog.listed);
+        let backup = match all.iter().find(|one| Some(&*one.id) == chosen) {
+            Some(chosen) => chosen,
+            None => self.wanted(point, &site, &catalog, &standby.settings.repository)?,
+        };
+        self.explain_newer(backup, &site, all);
         let mut applied = Applied {
-            backup: backup.clone(),
+            backup: catalog.backup(backup).clone(),
             traffic: Traffic::default(),
-            is_handed_over: is_newest && backup.label.handed_over && backup.label.site != status.site,
+            is_handed_over: backup.handed_over && backup.site != site.id,
         };
         let last = point.and_then(|point| point.backup.as_ref());
-        if last == Some(&backup.id)
-            && status
-                .standbys
+        let mut outcome = Ok(());
+        if last != Some(&backup.id) || !self.is_ready()? {
+            self.report(repository, (&site, backup), None);
+            let is_own = |one: &Listed| one.vm && one.name == self.name && one.site == site.id;
+            let base = all
                 .iter()
-                .any(|one| one.name == self.name && one.ready)
-        {
-            return Ok(applied);
+                .rfind(|one| last.map_or(is_own(one), |id| one.id == *id));
+            outcome = self.apply(
+                standby,
+                repository,
+                (&site, base.map(|base| catalog.backup(base))),
+                &mut applied,
+            );
+        } else if let Some(point) = point.filter(|point| site.tracks && point.ancestry.is_none()) {
+            // The point is from before the upgrade. A forced failover needs its place without the repository.
+            let ancestry = Some(backup.ancestry.clone().into());
+            outcome = self.change(StandbyCommand::Advance(RecoveryPoint {
+                ancestry,
+                ..point.clone()
+            }));
         }
+        let told = outcome.as_ref().copied().map_err(|why| format!("{why:#}"));
+        self.report(repository, (&site, backup), Some(told));
+        outcome.map(|()| applied)
+    }
 
+    /// `base` is the backup of the point, or else this site's last one.
+    fn apply(
+        &self,
+        standby: &Standby,
+        repository: &Repository,
+        (site, base): (&Site, Option<&Backup>),
+        applied: &mut Applied,
+    ) -> Result<()> {
+        let (backup, point, status) = (&applied.backup, standby.point.as_ref(), self.client.status()?);
         let index = repository.index()?;
         let new = Contents::read(&index, backup)
             .and_then(|new| new.manifest.check(&index, &new.files).map(|()| new));
         let new = new.with_context(|| format!("the backup {} can not be used", backup.short_id()))?;
         let definition = String::from_utf8(index.read(&new.files, DEFINITION)?)?;
-        unibody_vmm_adapter::VmSpec::parse_unplaced(&definition)
+        VmSpec::parse_unplaced(&definition)
             .context("the definition in the backup can not be used: upgrade this site")?;
-        let base = backups
-            .iter()
-            .rfind(|one| last.map_or(one.label.site == status.site, |id| one.id == *id));
         let base = base.and_then(|base| Contents::read(&index, base).ok());
         // The VM runs at neither site, so this round may use the last space.
         let is_urgent = self.work.action == StandbyAction::FailOver && applied.is_handed_over;
@@ -243,6 +317,12 @@ impl Job<'_> {
             time: backup.label.time,
             definition,
             snapshots: snapshots.clone(),
+            ancestry: backup
+                .label
+                .ancestry
+                .clone()
+                .filter(|_| site.tracks)
+                .map(Box::new),
         }))?;
         for volume in &standby.volumes {
             match snapshots.get(volume) {
@@ -250,6 +330,6 @@ impl Job<'_> {
                 kept => self.tidy(volume, kept)?,
             }
         }
-        Ok(applied)
+        Ok(())
     }
 }

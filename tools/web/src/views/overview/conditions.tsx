@@ -29,6 +29,8 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
     network: ['Show networks', '#/networks'],
     backup: ['Show backups', '#/backups'],
     standby: ['Show standbys', '#/backups'],
+    'second-copy': ['Show backups', '#/backups'],
+    'copy-unconfirmed': ['Show repositories', '#/settings/repositories'],
     shutdown: ['Show shutdown', '#/settings/cluster'],
     certificate: ['Show certificate', '#/settings/certificate'],
     alerts: ['Show alerts', '#/settings/alerts'],
@@ -39,7 +41,7 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
 
 /** The text about backups and standbys begins with a name. */
 const sentence = ({ kind, text }: Api['Condition']) =>
-  (['backup', 'standby'].includes(kind) ? text : capital(readable(text))).replace(/\.?$/, '.');
+  (['backup', 'standby', 'second-copy'].includes(kind) ? text : capital(readable(text))).replace(/\.?$/, '.');
 
 function Row({ condition }: { condition: Api['Condition'] }) {
   const [label, href] = remedy(condition) ?? [];

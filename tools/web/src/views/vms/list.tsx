@@ -48,7 +48,7 @@ function useColumns(): Column<Vm>[] {
         backups
           ?.filter((one) => one.vm)
           .reverse()
-          .map((one) => [one.name, one.time]),
+          .map((one) => [one.belongs_to, one.time]),
       ),
     [backups],
   );
