@@ -5,11 +5,11 @@
 
 use unibody_dataplane::ids::VolumeId;
 
-use crate::{Applied, Refused, State};
+use crate::{Applied, FORMAT_WITH_ANCESTRY, Refused, State};
 
 /// Numbers of volumes stay below this, whatever a disk says, so that further ones can be assigned.
 const NUMBERS_END: u32 = 1 << 31;
-/// Limit on the ranges of skipped numbers. A restore adds one, and one for each volume of a task.
+/// Limit on the ranges of skipped numbers. A restore or rescue adds one if a volume was created since the last, and one for each volume of a task.
 pub(super) const RANGES_MAX: usize = 1024;
 
 impl State {
@@ -17,8 +17,13 @@ impl State {
     pub(crate) fn skip_volumes(&mut self, next: u32) -> Result<Applied, Refused> {
         crate::check_range("the number of the next volume", next, 1..=NUMBERS_END)?;
         if next > self.next_volume {
-            crate::check_limit(self.skipped.len(), RANGES_MAX, "restored backups")?;
-            self.skipped.push((self.next_volume, next));
+            match self.skipped.iter_mut().rfind(|(_, end)| *end == self.next_volume) {
+                Some((_, end)) if self.format >= FORMAT_WITH_ANCESTRY => *end = next,
+                _ => {
+                    crate::check_limit(self.skipped.len(), RANGES_MAX, "restored backups")?;
+                    self.skipped.push((self.next_volume, next));
+                }
+            }
             (self.next_volume, self.next_layer) = (next, self.next_layer.max(next));
         }
         Ok(Applied::Done)
@@ -39,6 +44,17 @@ mod tests {
     use super::*;
     use crate::fixtures::state_with;
     use crate::{Command, FORMAT};
+
+    /// `node_rescued` reaches this with seed 1000748, which takes half a minute.
+    #[test]
+    fn rescues_without_new_volumes_share_one_range() {
+        let mut state = State::default();
+        state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
+        for next in 2..2 * RANGES_MAX as u32 {
+            state.apply(&Command::SkipVolumes { next }).unwrap();
+        }
+        assert_eq!(state.skipped, [(1, 2 * RANGES_MAX as u32 - 1)]);
+    }
 
     #[test]
     fn replicas_of_later_volumes_are_never_garbage_and_their_numbers_are_not_assigned() {
