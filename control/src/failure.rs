@@ -1,7 +1,7 @@
 //! Failures of requests, with the messages that users read, and the look-ups by name that may cause them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -23,7 +23,11 @@ tokio::task_local! {
 
 /// Whether a request may have changed something so far. If a later step of it fails, its code must not say that nothing was changed.
 #[derive(Clone, Default)]
-pub(crate) struct Effects(Arc<AtomicBool>);
+pub(crate) struct Effects {
+    has_changed: Arc<AtomicBool>,
+    /// If the request becomes an event: what it has changed, in words.
+    changes: Arc<Mutex<Option<Vec<String>>>>,
+}
 
 impl Effects {
     /// Outside of a request, nobody reads the result.
@@ -32,12 +36,30 @@ impl Effects {
     }
 
     pub(crate) fn note_change() {
-        Self::current().0.store(true, Ordering::Relaxed);
+        Self::current().has_changed.store(true, Ordering::Relaxed);
+    }
+
+    /// Replaces the changes that were recorded. They are collected while there is a list.
+    pub(crate) fn swap_changes(&self, new: Option<Vec<String>>) -> Option<Vec<String>> {
+        std::mem::replace(
+            &mut self.changes.lock().unwrap_or_else(PoisonError::into_inner),
+            new,
+        )
+    }
+
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.changes.lock().is_ok_and(|changes| changes.is_some())
+    }
+
+    pub(crate) fn record(&self, new: Vec<String>) {
+        if let Some(changes) = &mut *self.changes.lock().unwrap_or_else(PoisonError::into_inner) {
+            changes.extend(new);
+        }
     }
 
     pub(crate) fn qualify(&self, problem: Problem) -> Problem {
         match problem.code {
-            Some(code) if code != ErrorCode::NotFound && self.0.load(Ordering::Relaxed) => {
+            Some(code) if code != ErrorCode::NotFound && self.has_changed.load(Ordering::Relaxed) => {
                 ErrorCode::Undecided.because(problem.error)
             }
             _ => problem,

@@ -10,6 +10,7 @@
 //! * `volumes`: requests and background work that both kinds of node have
 //! * `trust`: the secrets and keys of a cluster, and the handshake between its nodes; `unprotected`: what strangers could still use
 //! * `access`: users and their credentials; `alerts`: what is wrong, and who is told; `load_history`: the load over time
+//! * `changes`: what a request has changed, for its event
 //! * `address`: addresses as people write them; `durable`, `envelope`: files; `stream`: opens a stream at a node
 
 mod access;
@@ -18,6 +19,7 @@ mod agent;
 mod alerts;
 pub mod alone;
 pub mod api;
+mod changes;
 mod clock;
 pub mod cluster;
 pub mod disks;

@@ -13,7 +13,7 @@ use crate::disk::Disk;
 use crate::frontend::{Queue, Return};
 use crate::ids::{BootId, DiskIndex, DiskUuid, Generation, NodeId, PowerId, Version, VolumeId, VolumeIndex};
 use crate::memory::Arena;
-use crate::mirror::{Correction, Divergence, Verification};
+use crate::mirror::{Correction, Damage, Divergence, Verification};
 use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
 use crate::store::{Position, Store};
@@ -249,6 +249,8 @@ pub enum Event {
         /// Why the last connection ended.
         reason: String,
     },
+    /// A block of a volume has no valid copy.
+    Damaged(VolumeIndex, Damage),
     /// Another owner has the volume: all its I/O fails now.
     Fenced(VolumeIndex),
     /// The last replicas of a chunk lost acknowledged writes: all I/O fails until the volume is attached anew.

@@ -58,6 +58,9 @@ pub struct ClusterStatus {
     /// The shutdown of the cluster, until it resumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown: Option<crate::recovery::ShutdownStatus>,
+    /// The end of the recovery key that opens the ledgers. Absent until one was exported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_key: Option<String>,
     /// The copies of other sites' VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub standbys: Vec<crate::standby::StandbySummary>,
@@ -227,7 +230,10 @@ pub struct VmSummary {
     /// Its tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Whether it is protected from deletion, and from a restore over it.
+    /// Whether it is the stopped VM of a standby, as after a handover.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
+    /// Whether it is protected from deletion, from restores, and from losing a disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
     /// While a restore over it is unfinished: the snapshot of what it had before.
@@ -422,6 +428,9 @@ pub struct NewVolume {
     /// have room.
     #[serde(default)]
     pub near: Option<String>,
+    /// It is about to be filled. Until `/v1/volumes/{name}/finish`, it shows as unfinished, and gets no VM and no snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfinished: bool,
 }
 
 impl NewVolume {
@@ -436,6 +445,7 @@ impl NewVolume {
             stripe_width: None,
             read_only: false,
             near: None,
+            unfinished: false,
         }
     }
 }

@@ -36,7 +36,7 @@ impl Client {
 }
 
 impl Target {
-    /// Returns the recovery key, under which the ledgers are written from now on.
+    /// Returns the recovery key. Unless it is held, the ledgers are written under it from now on.
     pub fn export_key(&self, export: KeyExport) -> Result<ExportedKey> {
         match self {
             Target::Alone(control) => Ok(serde_json::from_value(socket::call(

@@ -64,7 +64,7 @@ pub enum Cause {
 }
 
 /// Nodes up to version 0.4.0 send no cause, and the control socket has no key for one. Their answers have these fixed phrases.
-const RELEASED_PHRASES: [(&str, Cause); 4] = [
+const RELEASED_PHRASES: [(&str, Cause); 5] = [
     (" is not served on this node", Cause::NotServed),
     (
         "a volume is being attached or detached: try again",
@@ -72,6 +72,7 @@ const RELEASED_PHRASES: [(&str, Cause); 4] = [
     ),
     ("snapshots of a volume", Cause::AtLimit),
     ("unknown variant", Cause::UnknownRequest),
+    ("unknown field `unfinished`", Cause::UnknownRequest),
 ];
 
 impl Cause {

@@ -22,6 +22,12 @@ pub struct KeyExport {
     /// Overwrite ledgers that have a newer control state than the one in use.
     #[serde(default)]
     pub force: bool,
+    /// Only hand the key out. The ledgers keep the earlier key until a request has `confirm`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hold: bool,
+    /// The fingerprint of the key that was stored. The request is refused if that is not the newest key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm: Option<String>,
 }
 
 /// The key that `unibody cluster rescue` needs.
@@ -29,4 +35,10 @@ pub struct KeyExport {
 pub struct ExportedKey {
     /// One line of text.
     pub key: Secret,
+    /// Its last 8 digits, which are no secret.
+    #[serde(default)]
+    pub fingerprint: String,
+    /// The fingerprint of an earlier key that the ledgers still use. Confirming this key makes that one useless.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<String>,
 }

@@ -50,6 +50,8 @@ pub enum Action {
     Clone(NewClones),
     /// Make a volume an image.
     MakeImage,
+    /// Record that an unfinished volume has all its data.
+    Finish,
     /// Delete a volume with its snapshots.
     DeleteVolume,
 }

@@ -50,6 +50,9 @@ pub struct VolumeSpec {
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
+    /// See [`crate::api::NewVolume`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfinished: bool,
 }
 
 /// A request.

@@ -167,6 +167,9 @@ pub struct VolumeStatus {
     /// What it has lost. Its `state` is only about the copies of the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// An import or a restore is still writing it, or was killed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfinished: bool,
     /// Number of its replicas. While some are moved, it is larger than the number of chunks times the copies.
     pub replicas: u64,
     /// Number of replicas that are in sync.
@@ -198,6 +201,11 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
+    /// Whether it has an owner that reaches all of its data.
+    pub fn is_served(&self) -> bool {
+        matches!(&*self.state, "healthy" | "degraded" | "healing" | "moving")
+    }
+
     /// Its backlogs, each with its name.
     pub fn backlogs(&self) -> impl Iterator<Item = (&str, &BacklogStatus)> {
         self.backlog.iter().map(|one| (self.name.as_str(), one))
@@ -276,6 +284,9 @@ pub struct NodeStatus {
     /// For a node by itself: what is not protected, and how to protect it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<String>,
+    /// For a node by itself: the end of the recovery key that opens the ledgers. Absent until one was exported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_key: Option<String>,
     /// Why a volume is held back after the control state was restored, by volume.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub held_back: std::collections::BTreeMap<String, String>,

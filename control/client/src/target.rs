@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use unibody_state::{BackupJob, BackupRepository, BackupRule, Retention, Schedule, Timing};
+use unibody_state::{
+    BackupJob, BackupRepository, BackupRule, FORMAT_WITH_DAMAGE, Retention, Schedule, Timing, why_unfinished,
+};
 
-use crate::api::{NewVolume, Resize};
+use crate::api::{Cause, NewVolume, Resize};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
 use crate::cluster::{Client, path, segment};
 use crate::layout::{DiskClass, LayoutChange};
@@ -80,7 +82,7 @@ fn call<T: DeserializeOwned>(control: &Path, request: &Request) -> Result<T> {
 
 /// Sends a request, and returns the warning in its answer.
 fn call_for_warning(control: &Path, request: &Request) -> Result<Option<String>> {
-    let answer = socket::call(control, request)?;
+    let answer: Value = call(control, request)?;
     Ok(answer["warning"].as_str().map(str::to_owned))
 }
 
@@ -154,7 +156,18 @@ impl Target {
     }
 
     /// Creates a volume. Returns the warning of a node by itself; for a cluster see [`Target::space_warning`].
+    /// Nodes of older versions do not mark it as unfinished.
     pub fn create_volume(&self, new: &NewVolume, serving: &Serving) -> Result<Option<String>> {
+        let unmarked = || {
+            let unfinished = false;
+            self.create_volume(
+                &NewVolume {
+                    unfinished,
+                    ..new.clone()
+                },
+                serving,
+            )
+        };
         match self {
             Target::Alone(control) => {
                 let spec = VolumeSpec {
@@ -163,12 +176,36 @@ impl Target {
                     layout: new.layout.clone(),
                     stripe_width: new.stripe_width,
                     stripe_unit: Some(new.stripe_unit),
+                    unfinished: new.unfinished,
                     ..serving.spec(&new.name, new.read_only)?
                 };
-                call_for_warning(control, &Request::VolumeCreate(spec))
+                match call_for_warning(control, &Request::VolumeCreate(spec)) {
+                    Err(why) if new.unfinished && Cause::of(&why) == Some(Cause::UnknownRequest) => {
+                        unmarked()
+                    }
+                    answer => answer,
+                }
+            }
+            Target::Cluster(client) if new.unfinished && client.status()?.format < FORMAT_WITH_DAMAGE => {
+                unmarked()
             }
             Target::Cluster(client) => client.post("/v1/volumes", new).map(|()| None),
         }
+    }
+
+    /// Records that a volume has all its data, if it is unfinished.
+    pub fn finish_volume(&self, name: &str) -> Result<()> {
+        match self.volume(name)?.is_some_and(|volume| volume.unfinished) {
+            true => self.ask(Kind::Volume, name, Action::Finish),
+            false => Ok(()),
+        }
+    }
+
+    /// Refuses a volume that is unfinished.
+    pub fn check_finished(&self, name: &str) -> Result<()> {
+        let is_unfinished = self.volume(name)?.is_some_and(|volume| volume.unfinished);
+        ensure!(!is_unfinished, "volume {name} is {}", why_unfinished(name));
+        Ok(())
     }
 
     /// Enlarges a volume. Returns a warning like [`Target::create_volume`].
@@ -414,6 +451,7 @@ impl Target {
                 .with_more_time(CLONING)
                 .post(&format!("{volume}/clone"), &new),
             Action::MakeImage => client.post(&format!("{volume}/image"), &()),
+            Action::Finish => client.post(&format!("{volume}/finish"), &()),
             Action::DeleteVolume => client.delete(&format!("{volume}/with-snapshots")),
         }?;
         Ok(serde_json::from_value(answer)?)

@@ -242,6 +242,7 @@ impl Agent {
             Event::Silent(index) => disks.get_mut(index).device_hangs(&context.plane),
             Event::Attached { volume, power_lost } => volumes.attached(context, volume, power_lost),
             Event::NewGeneration(index) => volumes.renew_generation(context, index),
+            Event::Damaged(index, damage) => volumes.record_damage(context, index, damage),
             Event::Fenced(index) => volumes.owner_fenced(context, index),
             Event::Failed(index) => volumes.owner_failed(context, index),
             Event::Dial { .. } => unreachable!("`turn` hands it on"),

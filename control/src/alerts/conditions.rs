@@ -6,8 +6,9 @@ use unibody_client::api::{ClusterStatus, DiskSummary, VolumeSummary};
 use unibody_client::backlog::BacklogStatus;
 use unibody_client::status::{DiskHealth, VolumeStatus};
 use unibody_client::text::size;
-use unibody_state::{BackupSchedule, FULL_PERCENT, State};
+use unibody_state::{BackupSchedule, FULL_PERCENT, State, why_unfinished};
 
+use super::precautions;
 use crate::access::certificates;
 use crate::unprotected::some_of;
 use crate::volumes::backups::{copies, is_overdue};
@@ -90,7 +91,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
             .chain(degraded.into_iter().chain(headroom(status)).map(by_failure)),
     );
     all.extend(of_nodes(status).into_iter().map(by_node));
-    all.extend(of_losses(status));
+    all.extend(of_losses(status).into_iter().chain(of_unfinished(status, state)));
     all.extend(of_vms(status));
     all.extend(of_standbys(status));
     all.extend(of_backlogs(status.volumes.iter().map(|one| &one.volume)));
@@ -104,6 +105,8 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
             advice.join(". Also, "),
         )
     }));
+    let missing = precautions::missing(state).into_iter();
+    all.extend(missing.map(|(subject, title, text)| condition("precaution", Notice, subject, title, text)));
     if status.shutdown.is_some() {
         // A shutdown causes these conditions.
         let expected = ["no-majority", "node-lost", UNAVAILABLE];
@@ -298,6 +301,20 @@ fn of_losses(status: &ClusterStatus) -> Option<Condition> {
         "",
         "Some data is lost".into(),
         text,
+    ))
+}
+
+/// A task deletes its own unfinished volumes.
+fn of_unfinished(status: &ClusterStatus, state: &State) -> Option<Condition> {
+    let volumes = status.volumes.iter().map(|one| &one.volume);
+    let left = volumes.filter(|one| one.unfinished && state.task_making(&one.name).is_none());
+    let names = Vec::from_iter(left.map(|one| &*one.name));
+    Some(condition(
+        "data-unfinished",
+        Notice,
+        "",
+        format!("Some volumes are unfinished: {}", some_of(&names)?),
+        format!("Volume {} is {}", names[0], why_unfinished(names[0])),
     ))
 }
 

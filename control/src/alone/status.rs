@@ -39,6 +39,7 @@ impl Alone {
         status
             .unprotected
             .extend(crate::unprotected::disks(&status.disks));
+        status.recovery_key = crate::volumes::recovery_key::fingerprint(state);
         status.notices.extend(self.store.flaw());
         status.notices.extend(
             state

@@ -188,7 +188,7 @@ impl Alone {
             Geometry::new(stripe_unit, stripe_width).map_err(|error| Refused::Geometry(error.to_string()))?;
         let chunks = self.plan(geometry.chunks(size), mirror, layout.class.as_deref())?;
         self.check_mirrored(&chunks)?;
-        self.execute(&layout.around(Command::CreateVolume {
+        let create = layout.around(Command::CreateVolume {
             name: spec.name.clone(),
             size,
             mirror,
@@ -197,7 +197,8 @@ impl Alone {
             read_only: spec.read_only,
             instance: random(),
             chunks,
-        }))?;
+        });
+        self.execute(&create.unfinished_if(spec.unfinished))?;
         self.check_attached(&spec.name)
     }
 

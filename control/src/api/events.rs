@@ -21,7 +21,7 @@ use super::roles::UPLOADS;
 use super::{Api, Reply};
 use crate::access::{Credential, Identity, digest, is_digest};
 use crate::cluster::handle::propose::check_format;
-use crate::failure::{Failure, bad_request};
+use crate::failure::{Effects, Failure, bad_request};
 use crate::stream::{NODE_PROOF, PASSED_ON};
 
 /// Longest time that a request can wait for a new event, seconds.
@@ -32,7 +32,7 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node records so many requests of one user that their role forbids, in so many minutes.
 const REFUSALS: (u32, u64) = (10, 10);
 /// The only keys of a body that are recorded. Others, such as the definition of a VM, can contain secrets.
-const RECORDED_KEYS: [&str; 17] = [
+const RECORDED_KEYS: [&str; 19] = [
     "command",
     "name",
     "node",
@@ -50,6 +50,8 @@ const RECORDED_KEYS: [&str; 17] = [
     "vm_timeout",
     "role",
     "class",
+    "action",
+    "key",
 ];
 
 /// The latest events, the oldest first. To follow them, repeat the request with `after` and `wait`.
@@ -108,11 +110,14 @@ pub(super) struct Pending {
     from: String,
     text: String,
     pub(super) status: Option<StatusCode>,
+    effects: Effects,
 }
 
 impl Pending {
     /// Waits until the event has room.
     pub(super) async fn new(api: &Api, who: &Identity, from: String, text: String) -> Result<Self, Failure> {
+        let effects = Effects::current();
+        effects.swap_changes(Some(Vec::new()));
         match reserve(api, who).await {
             true => Ok(Pending {
                 api: api.clone(),
@@ -120,6 +125,7 @@ impl Pending {
                 from,
                 text,
                 status: None,
+                effects,
             }),
             false => Err(Failure(
                 StatusCode::TOO_MANY_REQUESTS,
@@ -137,10 +143,18 @@ impl Drop for Pending {
             Some(_) => "failed",
             None => "the client did not wait for the answer",
         };
-        let text = format!("{}, asked from {}: {outcome}", shortened(&self.text), self.from);
+        let mut text = format!("{}, asked from {}: {outcome}", shortened(&self.text), self.from);
+        let changes = self.effects.swap_changes(None).unwrap_or_default();
+        if !changes.is_empty() {
+            text += &format!(". Changed: {}", changes.join("; "));
+        }
         if !self.user.is_empty() {
             // A flood of requests displaces its sender's events, but not these lines.
             tracing::info!("{}: {}", self.user, text.escape_debug());
+        }
+        if text.len() > EVENT_BYTES_MAX {
+            text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX - '…'.len_utf8()));
+            text.push('…');
         }
         self.api.cluster.record_request(&self.user, &self.from, text);
         self.api.clients.unrecorded.fetch_sub(1, Ordering::Relaxed);
@@ -293,7 +307,8 @@ fn arguments(path: &str, body: &[u8]) -> Option<String> {
         return None;
     }
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let argument = |key| match &body[key] {
+    // A schedule names its VM or volume in `job`.
+    let argument = |key| match body.get(key).unwrap_or(&body["job"][key]) {
         // Parentheses are replaced, so that a value cannot close the argument list and forge the request's outcome.
         Value::String(text) => Some(format!("{key} {}", text.replace(['(', ')'], "?"))),
         Value::Number(bytes) if matches!(key, "size" | "memory") => {
@@ -303,7 +318,13 @@ fn arguments(path: &str, body: &[u8]) -> Option<String> {
         Value::Bool(is_on) => Some(if *is_on { key } else { "off" }.to_owned()),
         _ => None,
     };
-    let arguments: Vec<_> = RECORDED_KEYS.into_iter().filter_map(argument).collect();
+    // Elsewhere a key is a secret.
+    let is_recorded = |key: &&str| *key != "key" || path == "/v1/alerts/acknowledged";
+    let arguments: Vec<_> = RECORDED_KEYS
+        .into_iter()
+        .filter(is_recorded)
+        .filter_map(argument)
+        .collect();
     Some(match arguments.is_empty() {
         true => String::new(),
         false => format!(" ({})", arguments.join(", ")),
@@ -315,6 +336,21 @@ fn size(bytes: u64) -> String {
     let power = (bytes.trailing_zeros() / 10).min(4) * u32::from(bytes > 0);
     let unit = ["bytes", "KiB", "MiB", "GiB", "TiB"][power as usize];
     format!("{} {unit}", bytes >> (10 * power))
+}
+
+/// A part of a path without its escapes.
+fn decoded(part: &str) -> String {
+    let mut pieces = part.split('%');
+    let mut bytes = Vec::from(pieces.next().unwrap_or_default());
+    for piece in pieces {
+        match (piece.split_at_checked(2))
+            .and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)))
+        {
+            Some((byte, rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
+            None => bytes.extend("%".bytes().chain(piece.bytes())),
+        }
+    }
+    String::from_utf8_lossy(&bytes).into()
 }
 
 /// What a request asks for, in the words of the commands.
@@ -347,9 +383,13 @@ fn wording(method: &str, path: &str) -> String {
         (_, ["alerts", _, name, _]) => format!("test the receiver {name}"),
         ("PUT", ["tasks", _]) => "begin a task".into(),
         ("DELETE", ["tasks", _]) => "cancel a task".into(),
-        ("GET" | "HEAD", ["backups", "repositories", _]) => "read the secrets of a backup repository".into(),
+        ("GET" | "HEAD", ["backups", "repositories", name]) => {
+            format!("read the secrets of the backup repository {:?}", decoded(name))
+        }
         ("PUT", ["backups", "repositories"]) => "set up a backup repository".into(),
-        ("DELETE", ["backups", "repositories", name]) => format!("remove the backup repository {name}"),
+        ("DELETE", ["backups", "repositories", name]) => {
+            format!("remove the backup repository {:?}", decoded(name))
+        }
         (_, ["backups", "schedules"]) => "schedule backups".into(),
         (_, ["backups", "subjects"]) => "record the ancestry of a backup".into(),
         (_, ["backups", "rules"]) => "schedule backups of all VMs".into(),

@@ -40,7 +40,8 @@ pub(super) async fn resume(State(api): State<Api>) -> Done {
         .await
 }
 
-/// Exports the key for a rescue from the data disks. The first export after a rotation makes earlier keys useless.
+/// Exports the key for a rescue from the data disks. After a rotation, that makes earlier keys useless. So ask with `hold`, store the
+/// key, and ask again with `confirm`.
 #[utoipa::path(post, path = "/v1/recovery-key", request_body = Option<KeyExport>, responses((status = 200, body = ExportedKey)))]
 pub(super) async fn export_recovery_key(
     State(api): State<Api>,

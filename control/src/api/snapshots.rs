@@ -95,6 +95,13 @@ pub(super) async fn make_image(Making(api): Making, Path(name): Path<String>) ->
     done(api, Kind::Volume, name, Action::MakeImage).await
 }
 
+/// Records that a volume which was created as `unfinished` has all its data.
+#[utoipa::path(post, path = "/v1/volumes/{name}/finish", params(("name" = String, Path)), responses((status = 204)))]
+pub(super) async fn finish_volume(Making(api): Making, Path(name): Path<String>) -> Done {
+    api.check_maker(&api.view().await.0.state, &name, false)?;
+    done(api, Kind::Volume, name, Action::Finish).await
+}
+
 /// Deletes a volume or an image with its snapshots. What clones need of it stays until they are deleted.
 #[utoipa::path(delete, path = "/v1/volumes/{name}/with-snapshots", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn delete_with_snapshots(State(api): State<Api>, Path(name): Path<String>) -> Done {

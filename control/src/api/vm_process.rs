@@ -16,7 +16,7 @@ use unibody_client::vms::{Inserted, Insertion};
 use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::vms::{check_names, check_seconds, extend_schedule, stop};
+use super::vms::{check_names, check_protection, check_seconds, extend_schedule, stop};
 use super::{Api, Done, Reply};
 use crate::access::Identity;
 use crate::cluster::handle::propose::check_format;
@@ -431,7 +431,8 @@ pub(super) async fn remove_volume(
     }
     // The process must not lose a volume that the definition needs.
     let change = VmChange::RemoveVolume(volume.clone());
-    api.host.amend(&spec.definition, &change).map_err(conflict)?;
+    let (needs, definition) = api.host.amend(&spec.definition, &change).map_err(conflict)?;
+    check_protection(&api, &view.state, (&needs, &definition), false)?;
     let remove = VmAct::RemoveVolume {
         volume: volume.clone(),
         seconds,

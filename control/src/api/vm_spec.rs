@@ -10,9 +10,9 @@ use unibody_vmm_adapter::VmSpec;
 
 use super::extract::{JsonBody, Making, Path};
 use super::vm_process::eject;
-use super::vms::{check_names, check_rights, define, extend_schedule, replaces};
+use super::vms::{check_names, check_protection, check_rights, define, extend_schedule, replaces};
 use super::{Api, Done};
-use crate::access::Identity;
+use crate::access::{Credential, Identity};
 use crate::failure::{Failure, bad_request, conflict, unavailable, unconfirmed};
 
 fn tag(definition: &str) -> String {
@@ -111,6 +111,11 @@ pub(super) async fn define_vm(
     let state = &*view.state;
     check_names(state, &needs)?;
     check_rights(&api, state, &who, &needs, &definition)?;
+    // A failover brings the definition that the other site has given the VM.
+    if !matches!(&who.credential, Credential::Task(attempt) if state.running_task(attempt).is_some_and(|task| task.standby() == Some(&name)))
+    {
+        check_protection(&api, state, (&needs, &definition), request.replaces.is_some())?;
+    }
     let has_own_tap = needs.nics.iter().any(|nic| matches!(nic.link, NicLink::Tap(_)));
     if has_own_tap && state.vms.get(&name).is_some_and(|vm| vm.limit.network != 0) {
         return Err(conflict(format!(

@@ -1,8 +1,8 @@
 //! Defines, starts, stops and deletes VMs. Each of these only changes the control state; the VM's node then acts on it.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
 use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
@@ -137,6 +137,45 @@ pub(super) fn check_open_to_operators(state: &Control, name: &str) -> Result<(),
             "the network {name} is bridged, so only an admin may add a VM to it or change `addresses`: an admin opens it \
              to operators with `unibody cluster operators --networks {name}`"
         ))),
+    }
+}
+
+/// Refuses a definition that takes a disk from a protected VM. It may end the protection only if its author `has_read` the present one.
+pub(super) fn check_protection(
+    api: &Api,
+    state: &Control,
+    (needs, definition): (&VmNeeds, &str),
+    has_read: bool,
+) -> Result<(), Failure> {
+    let name = &needs.name;
+    let Some(vm) = state.vms.get(name).filter(|vm| vm.labels.protected) else {
+        return Ok(());
+    };
+    let off = format!("`unibody vm set {name} --protect off`");
+    if !needs.labels.protected {
+        let why = format!(
+            "VM {name} is protected, and this definition is not: add `protected = true` to it, or first run {off}"
+        );
+        return has_read.then_some(()).ok_or_else(|| conflict(why));
+    }
+    let disks = |definition: &str, volumes: &[String]| {
+        let spec = api.host.spec_of(definition).unwrap_or_default();
+        let is_cdrom = |name: &String| {
+            spec["cdroms"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|one| one == name))
+        };
+        Vec::from_iter(volumes.iter().filter(|name| !is_cdrom(name)).cloned())
+    };
+    let kept = disks(definition, &needs.volumes);
+    match disks(&vm.spec.definition, &vm.spec.volumes)
+        .into_iter()
+        .find(|disk| !kept.contains(disk))
+    {
+        Some(disk) => Err(conflict(format!(
+            "VM {name} is protected, so it keeps volume {disk}: first run {off}"
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -398,8 +437,24 @@ pub(super) async fn mark_restore(
     api.propose_no_content(Command::Vm(name, command)).await
 }
 
-/// Deletes a stopped VM. Its volumes stay.
+/// Deletes a stopped VM. Its volumes stay. Only an admin deletes the VM of a standby, which can still fail over.
 #[utoipa::path(delete, path = "/v1/vms/{name}", params(("name" = String, Path)), responses((status = 204)))]
-pub(super) async fn delete_vm(State(api): State<Api>, Path(name): Path<String>) -> Done {
+pub(super) async fn delete_vm(
+    State(api): State<Api>,
+    Extension(who): Extension<Identity>,
+    Path(name): Path<String>,
+) -> Done {
+    if let Some(standby) = api.view().await.0.state.standbys.get(&name) {
+        if who.role < Role::Admin {
+            return Err(forbidden(format!(
+                "VM {name} is a standby, which only an admin may remove"
+            )));
+        }
+        if standby.point.is_none() {
+            return Err(conflict(format!(
+                "VM {name} is becoming a standby, and has no recovery point yet: repeat that command, or run `unibody standby remove {name}`"
+            )));
+        }
+    }
     api.propose_no_content(Command::DeleteVm { name }).await
 }

@@ -46,7 +46,10 @@ pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<N
             instance,
             chunks,
         };
-        match api.propose_raw(layout.around(create)).await? {
+        match api
+            .propose_raw(layout.around(create).unfinished_if(new.unfinished))
+            .await?
+        {
             Err(Refused::Placement { .. }) if attempt < PLAN_ATTEMPTS_MAX => continue,
             outcome => confirm(&api, outcome, &new.name, |volume| volume.instance == instance).await?,
         }

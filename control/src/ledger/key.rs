@@ -10,18 +10,23 @@ const PREFIX: &str = "unibody-recovery-";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryKey(pub(crate) BTreeMap<u32, Secret>);
 
-impl std::fmt::Display for RecoveryKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let keys: String = self
-            .0
+impl RecoveryKey {
+    fn entries(&self) -> String {
+        self.0
             .iter()
             .map(|(number, key)| format!("{number}.{}-", key.0))
-            .collect();
-        write!(
-            f,
-            "{PREFIX}{keys}{}",
-            &blake3::hash(keys.as_bytes()).to_hex()[..8]
-        )
+            .collect()
+    }
+
+    /// The checksum at its end. It tells keys apart, and is no secret.
+    pub fn fingerprint(&self) -> String {
+        blake3::hash(self.entries().as_bytes()).to_hex()[..8].into()
+    }
+}
+
+impl std::fmt::Display for RecoveryKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{PREFIX}{}{}", self.entries(), self.fingerprint())
     }
 }
 

@@ -206,6 +206,8 @@ pub enum Command {
         #[serde(with = "placement")]
         chunks: Vec<Vec<DiskUuid>>,
     },
+    /// Creates a volume by this command, and marks it as unfinished. Since format 24.
+    Unfinished(Box<Command>),
     /// Grows a volume.
     ResizeVolume {
         /// Name.
@@ -600,7 +602,7 @@ impl Command {
             | Command::AddReplicas { name, .. }
             | Command::RemoveReplicas { name, .. }
             | Command::MarkReplicasStale { name, .. } => Some(name),
-            Command::Of { command, .. } => command.volume(),
+            Command::Of { command, .. } | Command::Unfinished(command) => command.volume(),
             _ => None,
         }
     }
@@ -635,10 +637,11 @@ impl Command {
         }
     }
 
-    /// The command inside [`Command::Of`] or a layout, or the command itself.
+    /// The command inside [`Command::Of`], [`Command::Unfinished`] or a layout, or the command itself.
     pub fn unbound(&self) -> &Command {
         match self {
             Command::Of { command, .. }
+            | Command::Unfinished(command)
             | Command::Layout(super::LayoutCommand::Create { create: command, .. }) => command.unbound(),
             command => command,
         }

@@ -52,6 +52,8 @@ pub const FORMAT_WITH_RECOVERY: u32 = 22;
 pub const FORMAT_WITH_GUESTS: u32 = 23;
 /// The first format with the ancestry of backups, in which standbys are renamed, and adjacent skipped numbers are one range.
 pub const FORMAT_WITH_ANCESTRY: u32 = 24;
+/// The first format that records damaged extents and unfinished volumes.
+pub const FORMAT_WITH_DAMAGE: u32 = 24;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
@@ -71,6 +73,10 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::Unfinished(_)
+            | Command::Salvage(_, super::SalvageCommand::Damaged(_) | super::SalvageCommand::Finish) => {
+                FORMAT_WITH_DAMAGE
+            }
             Command::Vm(..) => FORMAT_WITH_GUESTS,
             Command::DefineVm(define) if !super::is_default(&define.options.labels) => FORMAT_WITH_GUESTS,
             Command::Alerts(super::AlertCommand::Set(_, channel)) if channel.has_options() => {

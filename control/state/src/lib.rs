@@ -62,6 +62,7 @@ pub use recovery::backups::{
     BackupJob, BackupRepository, BackupRule, BackupRun, BackupSchedule, Backups, Findings, Place, Retention,
     Timing, Track, Tracking,
 };
+pub use recovery::damage::{DAMAGED_MAX, why_unfinished};
 pub use recovery::delta::Delta;
 pub use recovery::older::{AbsentDisk, OlderDisk};
 pub use recovery::rescue::{FoundDisk, Rescue, RescuedVolume, VolumeCondition};
@@ -336,6 +337,7 @@ impl State {
             }
             Command::ForgetDisk { disk } => self.forget_disk(*disk),
             Command::CreateVolume { .. } => self.create_volume(command),
+            Command::Unfinished(create) => self.create_unfinished(create),
             Command::ResizeVolume { name, size, chunks } => self.resize_volume(name, *size, chunks),
             Command::DeleteVolume { name } => self.delete_volume(name, false),
             Command::Renew { name, instance } => {

@@ -271,8 +271,14 @@ impl State {
             .map(|(id, _)| id.as_str())
     }
 
-    /// Refuses a volume that a task has not finished.
+    /// Refuses a volume that a task or another job has not finished.
     pub fn check_finished(&self, volume: &str) -> Result<(), Refused> {
+        self.check_no_task(volume)
+            .and_then(|()| self.check_filled(volume))
+    }
+
+    /// Refuses a volume that a task has not finished.
+    pub fn check_no_task(&self, volume: &str) -> Result<(), Refused> {
         self.task_making(volume).map_or(Ok(()), |task| Err(Refused::Conflict(format!("volume {volume} is still being made: wait for its task, or end that with `unibody task cancel {task}`"))))
     }
 

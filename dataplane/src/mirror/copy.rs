@@ -121,6 +121,9 @@ impl Mirror {
         let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
         self.counts.adopted += u64::from(plan.adopted.count_ones());
         self.counts.lost += u64::from(plan.lost.count_ones());
+        if plan.lost != 0 {
+            self.report_record((t, e), (self.tasks[t].epoch, plan.lost), out);
+        }
         if plan.adopted | plan.lost != 0 {
             let block = (plan.adopted | plan.lost).trailing_zeros();
             self.counts.last_damaged = Some((c, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));

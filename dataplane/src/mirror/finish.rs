@@ -13,6 +13,10 @@ impl Mirror {
         if self.pieces[p].kind == PieceKind::Zero && error.is_none() {
             self.count_if_ignored(p);
         }
+        // The control state knows what is withheld.
+        if error == Some(OpError::Io) && !self.is_withheld(self.pieces[p].chunk) {
+            self.report_damage((self.pieces[p].chunk, self.pieces[p].extent), None, out);
+        }
         self.writes.remove(&mut self.pieces, p);
         self.leave(p);
         self.ended(p, error, out);

@@ -47,6 +47,7 @@ impl Mirror {
             self.counts.lost += u64::from(BlockMask::BITS);
             let block = u32::from(self.tasks[t].extent(e)) * BlockMask::BITS;
             self.counts.last_damaged = Some((c, block));
+            self.report_record((t, e), (epoch, BlockMask::MAX), out);
             let image = ExtentImage {
                 version: self.next_version(out),
                 lost: BlockMask::MAX,

@@ -31,6 +31,7 @@
 //!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
 //! * `coding`: the stripes beneath a coded volume.
 //! * `catch_up`: background work that is due.
+//! * `damage`: blocks without a valid copy.
 //! * `status`, and `rest`: when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
@@ -59,6 +60,7 @@ mod conflicts;
 mod copy;
 mod create;
 mod cut;
+mod damage;
 pub(crate) mod deadline;
 mod direct;
 mod discard;
@@ -137,9 +139,9 @@ use tally::{Counts, Tally};
 use task::{Task, Unreadable};
 use timeouts::Timeouts;
 pub use types::{
-    Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, DirectFlight, DirectRead,
-    Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId, Verification,
-    VolumeDisk,
+    Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
+    DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
+    Verification, VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;

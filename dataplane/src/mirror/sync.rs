@@ -356,6 +356,7 @@ impl Mirror {
 
     /// Continues a task whose present epoch is equal on all members.
     pub(super) fn finish_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        self.find_damage(t, out);
         if self.tasks[t].epoch != Version::ZERO {
             self.note_survivors(t);
         }

@@ -11,6 +11,8 @@ pub(super) struct Counts {
     pub(super) adopted: u64,
     pub(super) lost: u64,
     pub(super) last_damaged: Option<(u32, u32)>,
+    /// For damage to the present data and to snapshots: the end of the period, and the reports in it.
+    pub(super) reports: [(u64, u8); 2],
     pub(super) io: u64,
     pub(super) no_space: u64,
     pub(super) discards_ignored: u64,

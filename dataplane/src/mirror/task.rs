@@ -111,6 +111,8 @@ pub(super) struct Task {
     pub(super) next_epoch: Version,
     /// For each extent, the lowest epoch so far that has a record.
     pub(super) above: [Option<Version>; EXTENTS_PER_REGION],
+    /// The epochs that are done, each with the blocks of each extent that its records know.
+    pub(super) known: Vec<(Version, [BlockMask; EXTENTS_PER_REGION])>,
     /// The digests only find out which epoch is the highest.
     pub(super) probing: bool,
     /// The region has records above epoch zero.

@@ -4,6 +4,7 @@ mod attach;
 mod background;
 mod coded;
 mod cuts;
+mod damage;
 mod deadlines;
 mod late;
 mod looks;

@@ -131,12 +131,23 @@ pub enum Effect {
     NewGeneration,
     /// All writes up to a version of [`Mirror::cut`] are durable on all in-sync replicas. It may become a snapshot.
     Cut(Version),
+    /// A block has no valid copy. Reports may repeat, and of many only some are made.
+    Damaged(Damage),
     /// Another owner has the volume. All operations have failed; no more I/O.
     Fenced,
     /// The last replicas of a chunk lost acknowledged writes. All I/O fails until the volume is attached again.
     Failed,
     /// The mirror has ended after [`Mirror::detach`]: everything is answered and flushed.
     Detached,
+}
+
+/// An extent with a block that no replica can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// Its first byte in the volume.
+    pub offset: u64,
+    /// If only snapshots show the block: the oldest and the newest version that does.
+    pub snapshots: Option<(Version, Version)>,
 }
 
 /// How much background work a mirror may do: rebuilds, sweeps, and the hashing of replicas. Regions that operations wait for, and

@@ -185,6 +185,7 @@ impl Shard {
             mirror::Effect::Abandon { disk } => self.abandon(index, disk),
             mirror::Effect::NewGeneration => self.tell(Event::NewGeneration(index)),
             mirror::Effect::Cut(version) => self.report_cut(index, version),
+            mirror::Effect::Damaged(damage) => self.tell(Event::Damaged(index, damage)),
             mirror::Effect::Fenced => self.tell(Event::Fenced(index)),
             mirror::Effect::Failed => self.tell(Event::Failed(index)),
             // `forget_volumes` sees the new phase at the next tick.

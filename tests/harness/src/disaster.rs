@@ -1,5 +1,6 @@
 //! The loss of nodes' directories in a [`Cluster`], its rescue, and a second site.
 
+use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
@@ -109,4 +110,27 @@ impl Cluster {
             });
         }
     }
+}
+
+/// Corrupts each copy of a block of 4 KiB in the file of a disk that is not encrypted. Returns how many there were.
+pub fn rot(disk: &str, block: &[u8]) -> usize {
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(disk)
+        .unwrap();
+    let (mut bytes, mut copies) = (vec![0; 1 << 20], 0);
+    for start in (0..file.metadata().unwrap().len()).step_by(bytes.len()) {
+        let len = file.read_at(&mut bytes, start).unwrap();
+        for (at, _) in (start..)
+            .step_by(block.len())
+            .zip(bytes[..len].chunks(block.len()))
+            .filter(|(_, there)| *there == block)
+        {
+            file.write_all_at(&[!block[0], !block[1]], at).unwrap();
+            copies += 1;
+        }
+    }
+    file.sync_all().unwrap();
+    copies
 }

@@ -29,6 +29,7 @@ mod wait;
 
 pub use cluster::{Cluster, Plan};
 pub use coded::{is_coded, taken};
+pub use disaster::rot;
 pub use full::{FullDisk, parse_data_size};
 pub use job::{Job, JobReport, yielding_on_core_1};
 pub use loop_device::{DeviceCounts, LoopDevice};

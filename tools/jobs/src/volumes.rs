@@ -93,6 +93,7 @@ impl CreateVolume {
             near: self.near.clone(),
             mirror: self.mirror,
             layout: self.layout.clone(),
+            unfinished: import.is_some(),
             ..usual
         };
         let data = import.as_ref().map(|import| import as &dyn Data);
@@ -158,11 +159,12 @@ pub(crate) fn explain_layout(
     Some(volume)
 }
 
-/// Writes an image onto a new volume. If that fails, the volume is deleted.
+/// Writes an image onto an unfinished volume, and finishes that. If that fails, the volume is deleted.
 pub(crate) fn fill(target: &Target, name: &str, import: Import, caller: &Caller) -> Result<()> {
     let written = target
         .local_socket(name)
         .and_then(|socket| import.write(&socket, caller))
+        .and_then(|()| target.finish_volume(name))
         .map_err(|error| space::explain(target, name, error));
     written.map_err(|error| match target.delete_when_unused(name, false) {
         Ok(()) => error,

@@ -7,7 +7,6 @@ use unibody_client::Client;
 use unibody_client::api::Settings;
 use unibody_client::layout::Code;
 use unibody_client::moves::Advice;
-use unibody_client::recovery::KeyExport;
 use unibody_state::{Balancing, OperatorRights};
 
 use crate::flags::node::NodeArgs;
@@ -63,13 +62,7 @@ pub(crate) enum ClusterCommand {
         node: NodeArgs,
     },
     /// Print the key for `cluster rescue`. From then on every data disk keeps an encrypted copy of the control state.
-    RecoveryKey {
-        /// Give up a newer control state that the disks have.
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        node: NodeArgs,
-    },
+    RecoveryKey(super::recovery_key::KeyArgs),
     /// Rebuild the nodes from their data disks, after their directories or a majority were lost. Run it on every server at the same time.
     Rescue(super::rescue::RescueArgs),
     /// Show which VM the balancer would move now, and why. Nothing is changed.
@@ -119,13 +112,7 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             node.cluster()?.resume()?;
             out.done("", &json!({ "resumed": true }))
         }
-        ClusterCommand::RecoveryKey { force, node } => {
-            let exported = node.target()?.export_key(KeyExport { force })?;
-            eprintln!(
-                "unibody: keep this key outside of the cluster. With a data disk it opens all data and secrets"
-            );
-            out.done(&exported.key.0, &json!(exported))
-        }
+        ClusterCommand::RecoveryKey(args) => super::recovery_key::run(&args, out),
         ClusterCommand::Rescue(args) => super::rescue::run(args, out),
         ClusterCommand::Balance { node } => {
             let advice = node.cluster()?.advice()?;

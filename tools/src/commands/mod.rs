@@ -20,6 +20,7 @@ pub(crate) mod manual;
 pub(crate) mod network;
 pub(crate) mod node;
 mod node_vms;
+mod recovery_key;
 mod replicas;
 mod rescue;
 mod rotate;

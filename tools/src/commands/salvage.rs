@@ -22,7 +22,7 @@ pub(crate) struct SalvageArgs {
     /// Erase the older data that `--lost` has kept. Its parts are then I/O errors until they are written.
     #[arg(long, conflicts_with = "acknowledge")]
     discard: bool,
-    /// Stop reporting that the volume has lost data.
+    /// Stop reporting that the volume has lost data, or is unfinished.
     #[arg(long)]
     acknowledge: bool,
     #[command(flatten)]

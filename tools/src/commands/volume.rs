@@ -240,8 +240,9 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
             serve,
             node,
         } => {
-            let read_only = serve.read_only;
-            let (node, socket) = node.target()?.attach(&name, on, &serve.serving(), read_only)?;
+            let (read_only, target) = (serve.read_only, node.target()?);
+            target.check_finished(&name)?;
+            let (node, socket) = target.attach(&name, on, &serve.serving(), read_only)?;
             let value = match node {
                 Some(node) => json!({ "node": node, "socket": socket }),
                 None => json!({ "socket": socket }),

@@ -93,7 +93,7 @@ fn node_status(text: &mut Text, status: &NodeStatus) {
     text.line("");
     disks_of_node(text, &status.disks);
     text.notes(status.notices.iter().cloned());
-    unprotected(text, &status.unprotected);
+    unprotected(text, &status.unprotected, status.recovery_key.as_deref());
     backlogs(text, status.volumes.iter());
     if let Some(line) = healing(status.volumes.iter()) {
         text.line(format_args!("\n{line}"));
@@ -148,7 +148,7 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     for warning in &status.warnings {
         text.line(format_args!("Warning: {warning}"));
     }
-    unprotected(text, &status.unprotected);
+    unprotected(text, &status.unprotected, status.recovery_key.as_deref());
     let Balance { moving, left } = status.balance;
     if moving + left > 0 {
         text.line(format_args!(
@@ -157,7 +157,10 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
     }
 }
 
-fn unprotected(text: &mut Text, all: &[String]) {
+fn unprotected(text: &mut Text, all: &[String], recovery_key: Option<&str>) {
+    if let Some(end) = recovery_key {
+        text.line(format_args!("The recovery key in use ends in {end}."));
+    }
     all.iter()
         .for_each(|what| text.line(format_args!("Not protected: {what}")));
 }
@@ -372,6 +375,7 @@ fn vms_table(text: &mut Text, vms: &[VmSummary]) {
             vm.volumes.join(" "),
             match vm.cut_off {
                 Some(_) => format!("{}, cut off", vm.state),
+                None if vm.standby => format!("{}, standby", vm.state),
                 None => vm.state.clone(),
             },
             vm.nics.iter().filter_map(nic).collect::<Vec<_>>().join(" "),
@@ -423,6 +427,7 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
         format!("{} x {}", v.stripe_width, size(v.stripe_unit)),
         match (&v.unreadable, &v.damage, &*v.state) {
             (Some(_), ..) => "unavailable".into(),
+            _ if v.unfinished => "unfinished".into(),
             (_, Some(_), "healthy") => "damaged".into(),
             _ => v.state.clone(),
         },
@@ -433,8 +438,11 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
 
 /// Why a volume is not served though it should be, or is listed though it was deleted.
 fn reason(volume: &VolumeStatus) -> Option<String> {
+    let unfinished = volume
+        .unfinished
+        .then(|| unibody_state::why_unfinished(&volume.name));
     let mut troubles = Vec::from_iter(
-        [&volume.reason, &volume.unreadable, &volume.damage]
+        [&volume.reason, &volume.unreadable, &volume.damage, &unfinished]
             .into_iter()
             .filter_map(Option::as_deref),
     );

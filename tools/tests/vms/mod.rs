@@ -15,6 +15,7 @@ mod import;
 mod machine;
 mod moves;
 mod operator;
+mod promises;
 mod remote;
 mod salvage;
 mod snapshots;

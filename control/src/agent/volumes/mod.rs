@@ -83,6 +83,8 @@ pub(crate) struct Volumes {
     avoided: BTreeSet<NodeId>,
     /// [`State::serves_volumes`], as it was last seen.
     may_serve: bool,
+    /// Each record of damage that is not decided yet holds a copy of this.
+    reports: Arc<()>,
 }
 
 /// Number of ticks in which every volume is compared with the state once, even without a change.
@@ -111,6 +113,7 @@ impl Volumes {
             drill: None,
             avoided: BTreeSet::new(),
             may_serve: true,
+            reports: Arc::default(),
         }
     }
 

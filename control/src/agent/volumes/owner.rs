@@ -1,7 +1,10 @@
 //! The events and proposals of the volumes' owners in the data plane.
 
+use std::sync::Arc;
+
 use unibody_dataplane::config::{Outcome, Proposal};
 use unibody_dataplane::ids::VolumeId;
+use unibody_dataplane::mirror::Damage;
 use unibody_dataplane::plane::VolumeIndex;
 use unibody_state::{Applied, Command, Refused};
 
@@ -11,7 +14,34 @@ use crate::agent::context::Context;
 use crate::agent::input::Input;
 use crate::random::random;
 
+/// Most records of damage that wait for a majority. What is dropped is found again.
+const REPORTS_MAX: usize = 256;
+
 impl Volumes {
+    /// Records a block that an owner could not read.
+    pub(in crate::agent) fn record_damage(&self, context: &Context, index: VolumeIndex, damage: Damage) {
+        let state = &context.store.view().state;
+        if let Some(attachment) = self.attachments.get(index)
+            && state
+                .volumes
+                .get(&attachment.name)
+                .is_some_and(|volume| volume.id == attachment.id.0)
+            && Arc::strong_count(&self.reports) <= REPORTS_MAX
+            && let Some(command) = state.record_of_damage(&attachment.name, damage)
+        {
+            let (name, report) = (&attachment.name, Arc::clone(&self.reports));
+            tracing::warn!(
+                volume = name,
+                "volume {name} has no valid copy of a block in the 64 KiB from byte {} on",
+                damage.offset
+            );
+            context.propose(command, move |_| {
+                drop(report);
+                Input::Changed
+            });
+        }
+    }
+
     /// Makes a proposal on behalf of the owner of a volume.
     pub(in crate::agent) fn propose(
         &mut self,

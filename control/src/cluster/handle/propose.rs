@@ -49,7 +49,7 @@ impl ClusterHandle {
             return if deletes {
                 Ok(())
             } else {
-                Ok(state.check_finished(volume)?)
+                Ok(state.check_no_task(volume)?)
             };
         };
         let task = state
@@ -117,6 +117,10 @@ impl ClusterHandle {
         {
             return Err(unavailable(why));
         }
+        let effects = Effects::current();
+        let changes = effects
+            .is_recorded()
+            .then(|| crate::changes::of(&cluster.view().state, &command));
         // All attempts have the same request id, so at most one of them takes effect.
         let request = cluster.request();
         let end = tokio::time::Instant::now() + COMMIT_TIMEOUT;
@@ -125,6 +129,7 @@ impl ClusterHandle {
             let error = match cluster.propose_async(request, command.clone()).await {
                 Ok(applied) => {
                     Effects::note_change();
+                    effects.record(changes.unwrap_or_default());
                     return Ok(Ok(applied));
                 }
                 Err(ProposeError::Refused(refused)) => return Ok(Err(refused)),

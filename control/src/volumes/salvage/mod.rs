@@ -119,12 +119,16 @@ pub(crate) fn perform(
                 "no older data of volume {name} is being kept: that begins when a disk is given up with `--lost`"
             ));
         }
-        SalvageAction::Discard => commit(name, SalvageCommand::Discard)?,
+        SalvageAction::Discard => {
+            state.check_volume_unprotected(name)?;
+            commit(name, SalvageCommand::Discard)?;
+        }
         SalvageAction::Acknowledge if volume.salvage.is_open() => {
             return refuse(format!(
                 "older data of volume {name} is still being kept: salvage it, or give it up with --discard first"
             ));
         }
+        SalvageAction::Acknowledge if volume.salvage.unfinished => commit(name, SalvageCommand::Finish)?,
         SalvageAction::Acknowledge => commit(name, SalvageCommand::Acknowledge)?,
     }
     Ok(plan)

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
-use unibody_state::{Disk, ReplicaState, State, Volume, shell_word};
+use unibody_state::{DAMAGED_MAX, Disk, FORMAT_WITH_DAMAGE, ReplicaState, State, Volume, shell_word};
 
 use super::Outage;
 use super::plan::bytes_of;
+use crate::unprotected::some_of;
 
 /// The disks without which a part of a volume cannot be read.
 fn awaited(volume: &Volume, outage: &Outage, with_columns: bool) -> BTreeSet<Disk> {
@@ -101,15 +102,29 @@ fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
         let bytes = chunks.iter().map(|&chunk| bytes_of(volume, chunk)).sum();
         Some(format!("{it} has lost up to {}, which are I/O errors until they are written. {then}", size(bytes)))
     });
-    of_state.or_else(|| {
-        let blocks = status.counters.get("blocks_lost").filter(|&blocks| blocks > 0)?;
+    let of_blocks = || {
+        state.with_bases(&status.name).find_map(|(key, volume)| {
+        let damaged = &volume.salvage.damaged;
+        let it = if key == status.name { "it".into() } else { format!("its base {key}") };
+        let more = if damaged.len() == DAMAGED_MAX { "at least " } else { "" };
+        Some(format!(
+            "{it} or its snapshots had blocks without a valid copy, in {more}{} of 64 KiB (at byte {}). They are I/O errors until they are written, and new backups lack them. Restore a backup, or check the guest. `unibody volume salvage {} --acknowledge` clears this notice",
+            if damaged.len() == 1 { "one range".into() } else { format!("{} ranges", damaged.len()) },
+            some_of(damaged.iter().map(u64::to_string))?,
+            shell_word(key)
+        ))
+    })
+    };
+    of_state.or_else(of_blocks).or_else(|| {
+        let blocks = status.counters.get("blocks_lost");
+        let blocks = blocks.filter(|&blocks| blocks > 0 && state.format < FORMAT_WITH_DAMAGE)?;
         Some(format!("{blocks} blocks have been found without a valid copy since it was attached. They are I/O errors until they are written"))
     })
 }
 
 /// Completes the status of a volume.
 pub(crate) fn describe(state: &State, outage: &Outage, status: &mut VolumeStatus) {
-    let is_served = matches!(&*status.state, "healthy" | "degraded" | "healing" | "moving");
+    let is_served = status.is_served();
     // An owner waits for disks that are being opened, however long that takes.
     let is_starting = |volume: &Volume| volume.is_on(|disk| outage.uncertain.contains_key(&disk));
     status.unreadable.take_if(|_| {
@@ -125,6 +140,7 @@ pub(crate) fn describe(state: &State, outage: &Outage, status: &mut VolumeStatus
         .or_else(|| why_unreadable(state, outage, status, is_served))
         .or(status.unreadable.take());
     status.damage = damage(state, status);
+    status.unfinished = state.check_filled(&status.name).is_err();
     if status.unreadable.is_some() {
         status.layout.iter_mut().for_each(|layout| layout.survives = 0);
         if is_served {

@@ -10,8 +10,8 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
 use unibody_state::{
     BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
-    Purpose, Refused, Replica, ReplicaState, Retained, SnapshotCommand, State, Volume, is_name,
-    require_format,
+    Purpose, Refused, Replica, ReplicaState, Retained, SalvageCommand, SnapshotCommand, State, Volume,
+    is_name, require_format,
 };
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
@@ -65,7 +65,7 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
     let state = any_node.state()?;
     let is_for_volume = matches!(
         request.action,
-        Action::Changes(..) | Action::Clone(_) | Action::MakeImage | Action::DeleteVolume
+        Action::Changes(..) | Action::Clone(_) | Action::MakeImage | Action::Finish | Action::DeleteVolume
     );
     let volumes = resolve(
         &state,
@@ -98,6 +98,14 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
             let (mut volumes, name, keeps_present) = (having(name)?, name.clone(), !how.discard);
             if request.kind != Kind::Volume && state.vms.contains_key(&request.name) {
                 keep_one_instant(&state, &mut volumes, &name)?;
+            }
+            for volume in &volumes {
+                // These two only take back what an update or a restore has partly written.
+                let point = (state.follower_of(&volume.name))
+                    .and_then(|(_, standby)| standby.point.as_ref()?.snapshots.get(&volume.name));
+                if point != Some(&name) && state.undo_snapshot(&volume.name) != Some(&name) {
+                    state.check_volume_unprotected(&volume.name)?;
+                }
             }
             if keeps_present {
                 // On a nearly full disk, the snapshot of the present state would be deleted at once.
@@ -155,6 +163,7 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
         Action::MakeImage => {
             make_image(any_node, &state, &volumes[0])?;
         }
+        Action::Finish => any_node.commit(Command::Salvage(volumes[0].clone(), SalvageCommand::Finish))?,
         Action::DeleteVolume => any_node.delete_volume(&volumes[0])?,
     }
     Ok(Value::Null)

@@ -1,6 +1,7 @@
 //! The rules for recovering from a loss that replicas do not cover. `docs/architecture.md` has a table of the cases.
 
 pub(crate) mod backups;
+pub(crate) mod damage;
 pub(crate) mod delta;
 pub(crate) mod older;
 pub(crate) mod rescue;

@@ -57,6 +57,12 @@ pub struct Salvage {
     /// The chunks that may have lost blocks, until an operator acknowledges that.
     #[serde(skip_serializing_if = "is_default")]
     pub lost: BTreeSet<u32>,
+    /// The first bytes of extents in which a block had no valid copy, see `damage`. Since format 24.
+    #[serde(skip_serializing_if = "is_default")]
+    pub damaged: BTreeSet<u64>,
+    /// An import or a restore has not written all of it. Since format 24.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unfinished: bool,
 }
 
 impl Salvage {
@@ -99,8 +105,12 @@ pub enum SalvageCommand {
     },
     /// Gives up what is withheld or buried.
     Discard,
-    /// Forgets which chunks may have lost blocks.
+    /// Forgets which chunks and extents may have lost blocks.
     Acknowledge,
+    /// Records that a block in the extent at this byte has no valid copy. Since format 24.
+    Damaged(u64),
+    /// Ends [`Command::Unfinished`](crate::Command::Unfinished). Since format 24.
+    Finish,
 }
 
 impl Volume {
@@ -407,7 +417,9 @@ impl State {
             SalvageCommand::Date(time) => self.volume_mut(name)?.date_copies(*time),
             SalvageCommand::Serve { absent, salt } => self.serve_old_data(name, absent, *salt)?,
             SalvageCommand::Discard => self.discard_old_data(name)?,
-            SalvageCommand::Acknowledge => Arc::make_mut(&mut self.volume_mut(name)?.salvage).lost.clear(),
+            SalvageCommand::Acknowledge => self.volume_mut(name)?.forget_damage(),
+            SalvageCommand::Damaged(offset) => self.record_damage(name, *offset)?,
+            SalvageCommand::Finish => Arc::make_mut(&mut self.volume_mut(name)?.salvage).unfinished = false,
         }
         Ok(Applied::Done)
     }

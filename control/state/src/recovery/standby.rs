@@ -119,6 +119,17 @@ impl State {
         })
     }
 
+    /// A volume of a point that has lost data, if there is one.
+    pub fn damaged_in<'a>(&self, point: &'a RecoveryPoint) -> Option<&'a String> {
+        let is_damaged = |name: &&String| self.volumes.get(*name).is_some_and(|volume| volume.is_damaged());
+        point.snapshots.keys().find(is_damaged)
+    }
+
+    /// Whether a failover would start a point with all its data.
+    pub fn is_ready(&self, point: &RecoveryPoint) -> bool {
+        self.is_intact(point) && self.damaged_in(point).is_none()
+    }
+
     /// The standby that may overwrite a volume.
     pub fn follower_of(&self, volume: &str) -> Option<(&str, &Standby)> {
         let found = self

@@ -343,6 +343,7 @@ impl State {
                 return Err(Refused::Invalid(format!("volume {volume} is named twice")));
             }
             if let Purpose::Take { name, .. } = purpose {
+                self.check_filled(volume)?;
                 self.check_not_in_round(volume, name)?;
                 self.vm_using(volume)
                     .map_or(Ok(()), |vm| self.check_restored(vm))?;

@@ -1,6 +1,7 @@
 //! Tests of several rules together.
 
 mod coded;
+mod damage;
 mod moves;
 mod moves_model;
 mod recovery;

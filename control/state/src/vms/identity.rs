@@ -9,7 +9,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::snapshots::BEFORE_RESTORE_SECONDS;
-use crate::{Applied, DefinitionDigest, FORMAT_WITH_GUESTS, Keep, Named, Refused, State, Vm, is_name};
+use crate::{
+    Applied, DefinitionDigest, FORMAT_WITH_DAMAGE, FORMAT_WITH_GUESTS, Keep, Named, Refused, State, Vm,
+    is_name,
+};
 
 /// What the state knows of the keys `tags` and `protected` of a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +20,7 @@ use crate::{Applied, DefinitionDigest, FORMAT_WITH_GUESTS, Keep, Named, Refused,
 pub struct VmLabels {
     /// Words by which users find the VM.
     pub tags: Vec<String>,
-    /// It is neither deleted nor overwritten by a backup.
+    /// It is neither deleted nor restored, and keeps its disks.
     pub protected: bool,
 }
 
@@ -89,10 +92,15 @@ impl State {
         let (Some(undo), volumes) = (vm.restoring.take(), vm.spec.volumes.clone()) else {
             return Ok(());
         };
+        let (generation, forgets_damage) = (vm.generation, self.format >= FORMAT_WITH_DAMAGE);
         for name in volumes {
             let Ok(volume) = self.volume_mut(&name) else {
                 continue;
             };
+            // The restore has read back the volumes that it has marked.
+            if forgets_damage && volume.past.restored == generation {
+                volume.forget_damage();
+            }
             for retained in &mut Arc::make_mut(&mut volume.past).retained {
                 if retained.name.as_ref() == Some(&undo)
                     && let Keep::Until(until) = &mut retained.keep
@@ -169,6 +177,12 @@ impl State {
             ))),
             false => Ok(()),
         }
+    }
+
+    /// Refuses a volume of a VM that is protected.
+    pub fn check_volume_unprotected(&self, volume: &str) -> Result<(), Refused> {
+        self.vm_using(volume)
+            .map_or(Ok(()), |vm| self.check_unprotected(vm))
     }
 
     /// Refuses a VM whose volumes are between a backup and what they had.

@@ -550,8 +550,12 @@ impl Mirror {
             self.coding.heat.set_mirrored(job.visit().place, true);
             self.coding.counts.extents_lifted += u64::from(beneath != 0);
             self.counts.lost += u64::from(lost.count_ones());
-            let data = job.sheet.payload(extent, 0);
-            self.put_record(j, self.extent_above(j, extent), record, (write, data), out);
+            let (data, (c, _)) = (job.sheet.payload(extent, 0), job.visit().place);
+            let above = self.extent_above(j, extent);
+            if lost != 0 {
+                self.report_damage((c, above), None, out);
+            }
+            self.put_record(j, above, record, (write, data), out);
         }
     }
 

@@ -56,6 +56,7 @@ pub(super) struct Scene {
     /// Disks that a newer owner has sealed.
     pub(super) sealed_by_another: Vec<VolumeDisk>,
     pub(super) done: Vec<(OpId, Result<(), OpError>, bool)>,
+    pub(super) damage: Vec<Damage>,
     /// The stable version that each disk last received.
     pub(super) heard: [Version; 3],
     /// The generation that each disk is sealed with, and the newest version that it received.
@@ -160,6 +161,7 @@ impl Scene {
             newest: [Version::ZERO; 3],
             no_majority: false,
             rotted: false,
+            damage: Vec::new(),
             guest: None,
             power_losses: [0; 3],
             openings: [0; 3],
@@ -299,6 +301,7 @@ impl Scene {
                         self.mirror.decided(outcome, &mut self.out);
                     }
                     Effect::Done { op, result, released } => self.done.push((op, result, released)),
+                    Effect::Damaged(damage) => self.damage.push(damage),
                     Effect::Merge { op, head, tail } => {
                         let (head, tail) = (head.map(|_| 0), tail.map(|_| 0));
                         self.mirror.merged(op, head, tail, &mut self.out);

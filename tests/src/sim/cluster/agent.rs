@@ -478,6 +478,8 @@ impl Cluster {
                     .ending = Some(Ending::Failed);
             }
             mirror::Effect::NewGeneration => self.request_generation(id),
+            // The simulator of a node judges these reports.
+            mirror::Effect::Damaged(_) => {}
             mirror::Effect::Detached => {
                 self.owners
                     .get_mut(&id)

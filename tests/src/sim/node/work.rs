@@ -25,6 +25,11 @@ pub(super) struct Guest {
 }
 
 impl World {
+    /// Whether a block may be unreadable on all replicas.
+    pub(super) fn may_lose_blocks(&self) -> bool {
+        self.profile.has_io_errors() || matches!(self.profile.damage, Damage::Beyond | Damage::Records)
+    }
+
     /// Submits the next operation of a slot, if the slot is free.
     pub(super) fn submit(&mut self, slot: u32, life: u64) -> Checked {
         if life != self.guest.life || self.load.left == 0 {
@@ -163,7 +168,7 @@ impl World {
         let excused = result.err().is_some_and(|error| {
             ended.is_excused(error, &self.profile)
                 || match error {
-                    OpError::Io => matches!(self.profile.damage, Damage::Beyond | Damage::Records),
+                    OpError::Io => self.may_lose_blocks(),
                     OpError::NoSpace => self.may_be_full(),
                     OpError::Gone => self.failed || self.restarting > 0,
                     _ => false,

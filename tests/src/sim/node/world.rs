@@ -566,6 +566,8 @@ impl World {
                     let delay = if hangs { self.random.below(15_000_000) } else { 0 };
                     self.after(delay, Event::Abandon { node, line });
                 }
+                mirror::Effect::Damaged(_) if self.may_lose_blocks() => self.count("damage reported"),
+                mirror::Effect::Damaged(damage) => return Err(format!("a false alarm: {damage:?}")),
                 mirror::Effect::Fenced => return Err("fenced, although there is no other owner".into()),
                 mirror::Effect::Failed => {
                     note!(self, "failed");

@@ -1,17 +1,20 @@
 //! The files of a backup, and the one that lists the others.
 
+use std::ops::Range;
+
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use unibody_state::{VOLUME_BYTES_MAX, is_name};
 
+use super::lost::Lost;
 use super::repository::{Files, Index};
 
 /// The directory of the volumes, and the files beside it.
 pub(super) const DISKS: &str = "disks";
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const DEFINITION: &str = "vm.toml";
-/// Raise this for a change after which older programs would restore wrongly.
-pub(super) const FORMAT: u32 = 1;
+/// The formats of complete backups, and of those that lack ranges. Add one for a change after which older programs would restore wrongly.
+const FORMATS: [u32; 2] = [1, 2];
 /// The size of a piece, bytes. It is a part of the format.
 pub(super) const PIECE: u64 = 16 << 20;
 /// Pieces in a directory. A run stores only the directories in which something has changed.
@@ -23,7 +26,7 @@ const _: () =
 /// What a backup has.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
-    pub(super) format: u32,
+    format: u32,
     /// The size of [`DEFINITION`], if it is the backup of a VM.
     pub(super) definition: Option<usize>,
     /// By name.
@@ -39,6 +42,9 @@ pub(super) struct Disk {
     pub(super) source: Source,
     /// The pieces that have a file, ascending. All others are zeros. So a file that is missing is not taken for zeros.
     pub(super) pieces: Vec<u64>,
+    /// The bytes that the volume could not read, ascending. The pieces have zeros there. Since format 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) lost: Vec<Range<u64>>,
 }
 
 /// The snapshot that a disk was read from.
@@ -72,6 +78,12 @@ impl Disk {
             && self.size <= VOLUME_BYTES_MAX
             && self.pieces.is_sorted_by(|a, b| a < b)
             && self
+                .lost
+                .iter()
+                .flat_map(|range| [range.start, range.end])
+                .is_sorted_by(|a, b| a < b)
+            && self.lost.last().is_none_or(|last| last.end <= self.size)
+            && self
                 .pieces
                 .last()
                 .is_none_or(|&last| last < self.size.div_ceil(PIECE))
@@ -79,11 +91,25 @@ impl Disk {
 }
 
 impl Manifest {
+    pub(super) fn new(definition: Option<usize>, disks: Vec<Disk>) -> Self {
+        Manifest {
+            format: FORMATS[usize::from(disks.iter().any(|disk| !disk.lost.is_empty()))],
+            definition,
+            disks,
+        }
+    }
+
+    /// What its volumes could not read.
+    pub(super) fn lost(&self) -> Vec<Lost> {
+        let of = |disk: &Disk| Vec::from_iter(disk.lost.iter().map(|range| Lost::new(&disk.name, range)));
+        self.disks.iter().flat_map(of).collect()
+    }
+
     pub(super) fn read(index: &Index, files: &Files) -> Result<Self> {
         let value: serde_json::Value =
             serde_json::from_slice(&index.read(files, MANIFEST)?).context("its manifest is garbled")?;
         ensure!(
-            value["format"] == FORMAT,
+            FORMATS.iter().any(|format| value["format"] == *format),
             "it has format {}: use a newer version of this program",
             value["format"]
         );
@@ -109,6 +135,7 @@ impl Manifest {
                     mirror: 1,
                     source: Source::default(),
                     pieces: Vec::new(),
+                    lost: Vec::new(),
                 });
             }
             if let (Some(disk), Ok(piece)) = (disks.last_mut(), piece.parse::<u32>()) {
@@ -120,11 +147,10 @@ impl Manifest {
             files.lost.is_empty() && !disks.is_empty() && disks.iter().all(Disk::is_valid),
             "its manifest and its directories are lost"
         );
-        Ok(Manifest {
-            format: FORMAT,
-            definition: files.size(DEFINITION).map(|size| size as usize),
+        Ok(Manifest::new(
+            files.size(DEFINITION).map(|size| size as usize),
             disks,
-        })
+        ))
     }
 
     /// Checks that the repository has all files, without reading them.

@@ -3,7 +3,7 @@
 //!
 //! * `store`, `restore`: from volumes to a backup, and back; `pieces`: what a run reads; `manifest`: the files of a backup
 //! * `replace`: restores over a VM; `brake`: stops that before disks are full; `overwrite`: makes a volume equal to a backup
-//! * `reader`: reads a backup's disks at any offset
+//! * `reader`: reads a backup's disks at any offset; `lost`: the ranges that a backup lacks
 //! * `verify`: reads backups; `watch`: ends a run whose snapshot takes a guest's last space
 //! * `choose`: which backups are meant; `scheduled`: the runs of schedules; `standby`: follows the backups of another site
 //! * `catalog`: whose the backups are; `tracking`: where the backups of this site's VMs and volumes continue
@@ -16,6 +16,7 @@ mod catalog;
 mod choose;
 mod directory;
 mod location;
+mod lost;
 mod manifest;
 mod overwrite;
 mod pieces;
@@ -38,8 +39,9 @@ pub use access::Access;
 use anyhow::{Context, Result, bail, ensure};
 pub use catalog::Catalog;
 use choose::Choice;
+pub use lost::Lost;
 pub use repository::{Backup, Label};
-pub use restore::{Lost, RestoreBackup, Restored};
+pub use restore::{RestoreBackup, Restored};
 pub use scheduled::{prune_scheduled, run_scheduled};
 use serde::{Deserialize, Serialize};
 use store::Occasion;

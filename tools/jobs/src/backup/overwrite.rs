@@ -1,4 +1,4 @@
-//! Makes a volume equal to a disk of a backup. Only what differs is fetched and written.
+//! Makes a volume equal to a disk of a backup. Only what differs or cannot be read is fetched and written.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +51,42 @@ pub(super) fn connect(
     Ok(volume)
 }
 
+/// All pieces of a volume, for [`Local::unknown`].
+pub(super) fn everything(size: u64) -> BTreeMap<u64, u16> {
+    (0..size.div_ceil(PIECE)).map(|piece| (piece, u16::MAX)).collect()
+}
+
+/// Fails unless these pieces of a volume can be read, and equal the backup.
+pub(super) fn read_back(
+    index: &Index,
+    new: (&Disk, &Files),
+    unknown: BTreeMap<u64, u16>,
+    volume: &mut Client,
+    caller: &Caller,
+) -> Result<()> {
+    let mut refuse = |bytes| {
+        ensure!(
+            bytes == 0,
+            "volume {} does not return what was written: see `unibody status`",
+            new.0.name
+        );
+        Ok(())
+    };
+    let local = Local {
+        unknown,
+        ..Local::default()
+    };
+    run(
+        index,
+        new,
+        local,
+        volume,
+        &mut Traffic::default(),
+        &mut refuse,
+        caller,
+    )
+}
+
 /// Writes and flushes the volume. It cannot shrink, so its end becomes zeros. `admit` gets the size of each write, and may refuse it.
 pub(super) fn run(
     index: &Index,
@@ -79,7 +115,9 @@ pub(super) fn run(
                 .map(|(_, files)| (files, &*path))
         });
         let read = |mask, bytes: &mut [u8]| {
-            image::read_parts(volume, at, mask, bytes).map(|read| traffic.read += read as u64)
+            let parts = image::read_parts(volume, at, mask, bytes)?;
+            traffic.read += parts.bytes as u64;
+            Ok(parts.failed)
         };
         let patch = index.patch(both, size.saturating_sub(at).min(PIECE) as usize, mask, read)?;
         ensure!(

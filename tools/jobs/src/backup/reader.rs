@@ -1,6 +1,6 @@
 //! Reads the disks of a backup at any offset, without restoring them. It takes no lock, so a prune can make a read fail.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use unibody_client::Target;
 use unibody_client::guest_files::FileSource;
 use unibody_vmm_adapter::VmSpec;
@@ -64,6 +64,14 @@ impl BackupReader {
     /// Reads a range within the disk with this index into a buffer of zeros.
     pub(crate) fn read(&self, disk: usize, mut at: u64, mut to: &mut [u8]) -> Result<()> {
         let disk = &self.disks[disk];
+        let next = disk.lost.get(disk.lost.partition_point(|lost| lost.end <= at));
+        if let Some(lost) = next.filter(|lost| lost.start < at + to.len() as u64) {
+            bail!(
+                "the backup lacks byte {} of volume {}, which could not be read: choose a complete one from `unibody backup list`",
+                lost.start,
+                disk.name
+            );
+        }
         while !to.is_empty() {
             let mut len = to.len().min((PIECE - at % PIECE) as usize);
             if disk.pieces.binary_search(&(at / PIECE)).is_ok() {

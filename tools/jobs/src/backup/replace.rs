@@ -3,7 +3,6 @@
 //! What the volumes had stays as a snapshot. The control state keeps the VM from starting until all volumes are written, or have gone
 //! back to that snapshot. A volume serves one client, so a job that is connected to all of them has no rival.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use unibody_state::{FORMAT_WITH_GUESTS, require_format};
 use unibody_vmm_adapter::VmSpec;
 
 use super::brake::Brake;
-use super::manifest::{DEFINITION, Disk, PIECE};
+use super::manifest::{DEFINITION, Disk};
 use super::overwrite::{self, Local, Traffic};
 use super::repository::{Files, Index};
 use crate::caller::Caller;
@@ -48,29 +47,23 @@ fn write(
 ) -> Result<()> {
     let (name, size) = (&new.0.name, volume.capacity());
     let used = snapshot.and_then(|snapshot| target.changes(name, snapshot, None).ok());
-    let pieces = used.map_or_else(|| Vec::from_iter(0..size.div_ceil(PIECE)), |used| used.pieces);
-    let unknown = BTreeMap::from_iter(pieces.iter().chain(&new.0.pieces).map(|&piece| (piece, u16::MAX)));
-    let mut passes = [Traffic::default(), Traffic::default()];
-    for traffic in &mut passes {
-        overwrite::run(
-            index,
-            new,
-            Local {
-                size,
-                equals: None,
-                unknown: unknown.clone(),
-            },
-            volume,
-            traffic,
-            admit,
-            caller,
-        )?;
-    }
-    ensure!(
-        passes[1].written == 0,
-        "volume {name} does not return what was written: see `unibody status`"
+    let unknown = used.map_or_else(
+        || overwrite::everything(size),
+        |used| {
+            used.pieces
+                .iter()
+                .chain(&new.0.pieces)
+                .map(|&piece| (piece, u16::MAX))
+                .collect()
+        },
     );
-    Ok(())
+    let local = Local {
+        size,
+        equals: None,
+        unknown: unknown.clone(),
+    };
+    overwrite::run(index, new, local, volume, &mut Traffic::default(), admit, caller)?;
+    overwrite::read_back(index, new, unknown, volume, caller)
 }
 
 /// Repeats a step that fails while a node has not noticed that a client is gone, or during an election.
@@ -190,12 +183,16 @@ pub(super) fn run(
         },
     )?;
     let outcome = volumes.iter_mut().try_for_each(|(disk, volume)| {
+        // A volume that has lost records may be unreadable where it has no data.
+        let is_damaged = statuses
+            .iter()
+            .any(|one| one.name == disk.name && one.damage.is_some());
         let written = write(
             target,
             index,
             (disk, files),
             volume,
-            vm.restoring.is_none().then_some(&snapshot),
+            (vm.restoring.is_none() && !is_damaged).then_some(&snapshot),
             &mut |bytes| brake.admit(bytes),
             caller,
         );

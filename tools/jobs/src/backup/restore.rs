@@ -16,6 +16,7 @@ use unibody_vmm_adapter::spec::VmSpec;
 
 use super::access::Access;
 use super::choose::Choice;
+use super::lost::{self, Lost, joined};
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, PIECE};
 use super::replace::Kin;
 use super::repository::{Backup, Files, Index};
@@ -70,17 +71,6 @@ pub struct Restored {
     /// The manifest was lost, so each volume ends with its last data. A warning says so.
     #[serde(rename = "guessed", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_guessed: bool,
-}
-
-/// A range of a volume that is lost.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Lost {
-    /// The volume.
-    pub volume: String,
-    /// Where it begins.
-    pub offset: u64,
-    /// Its length.
-    pub bytes: u64,
 }
 
 impl RestoreBackup {
@@ -247,7 +237,7 @@ fn fill(
 ) -> Result<Vec<Range<u64>>> {
     let mut volume = image::connect(&target.local_socket(name)?)?;
     let count = disk.pieces.len() as u64;
-    let (mut lost, mut damaged) = (Vec::<Range<u64>>::new(), BTreeSet::new());
+    let (mut lost, mut damaged) = (disk.lost.clone(), BTreeSet::new());
     let salvage = |piece| index.salvage(files, &disk.path(piece), disk.len(piece));
     for (&piece, done) in disk.pieces.iter().zip(1..) {
         caller.check()?;
@@ -266,11 +256,7 @@ fn fill(
             disk.path(piece)
         );
         for gap in gaps {
-            let gap = piece * PIECE + gap.start as u64..piece * PIECE + gap.end as u64;
-            match lost.last_mut() {
-                Some(last) if last.end == gap.start => last.end = gap.end,
-                _ => lost.push(gap),
-            }
+            lost.push(piece * PIECE + gap.start as u64..piece * PIECE + gap.end as u64);
             damaged.insert(piece);
         }
         image::write_range(&mut volume, piece * PIECE, &bytes)?;
@@ -293,7 +279,8 @@ fn fill(
         caller.progress(name, done, 2 * count);
     }
     caller.end_stage();
-    Ok(lost)
+    target.finish_volume(name)?;
+    Ok(joined(lost))
 }
 
 fn with_advice(error: anyhow::Error, caller: &Caller) -> anyhow::Error {
@@ -336,6 +323,14 @@ fn restore(
         manifest.definition = None;
     }
     if !args.salvage {
+        let lost = manifest.lost();
+        ensure!(
+            lost.is_empty(),
+            "the backup {} is incomplete. It lacks what could not be read when it was made: {}. Choose a complete one from `unibody backup list`, or restore this one as a new {} with --salvage",
+            backup.short_id(),
+            lost::describe(&lost),
+            if backup.label.vm { "VM" } else { "volume" }
+        );
         manifest
             .check(index, &files)
             .map_err(|error| with_advice(error, caller))
@@ -407,6 +402,7 @@ fn restore(
                 layout: args.layout.clone(),
                 // The cluster applies its default, unless that is impossible now.
                 mirror: default.is_none().then_some(mirror),
+                unfinished: true,
                 ..NewVolume::new(name, disk.size, mirror)
             };
             let data = index.amount(&files, disk.pieces.iter().map(|&piece| disk.path(piece)));
@@ -437,11 +433,7 @@ fn restore(
             );
             let gaps = fill(target, (index, &files), (disk, name), args.salvage, caller)
                 .map_err(|error| space::explain(target, name, error))?;
-            lost.extend(gaps.into_iter().map(|gap| Lost {
-                volume: name.clone(),
-                offset: gap.start,
-                bytes: gap.end - gap.start,
-            }));
+            lost.extend(gaps.iter().map(|gap| Lost::new(name, gap)));
         }
         caller.check()?;
         if let Some((client, spec)) = &vm {

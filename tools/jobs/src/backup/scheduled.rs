@@ -1,4 +1,6 @@
-//! A run of a schedule: makes a backup, forgets those that the schedule no longer keeps, and frees their space.
+//! A run of a schedule: makes a backup, verifies a sample, forgets those that the schedule no longer keeps, and frees their space.
+
+use std::hash::{BuildHasher, RandomState};
 
 use anyhow::{Context, Result};
 use unibody_client::Target;
@@ -7,14 +9,19 @@ use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{BackupJob, BackupSchedule};
 
 use super::access::open_known;
+use super::lost::keep_last_copies;
+use super::manifest::Manifest;
 use super::repository::{Backup, Repository};
 use super::store::{Occasion, Stored, store};
 use super::tracking;
+use super::verify::verify;
 use crate::caller::Caller;
 
 const NOT_FREED: &str = "the backup was made, but old ones keep their space";
 /// A schedule prunes at most once in this period. A prune reads the directories of all backups, and holds up all other runs.
 const PRUNES: Period = Period::Seconds(3600);
+/// The first run of a day reads this percentage of the new backup, and of an older one.
+const SAMPLE_PERCENT: u8 = 1;
 
 /// Returns the backup, and whether [`prune_scheduled`] is needed because another program uses the repository.
 pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<(Stored, bool)> {
@@ -24,7 +31,7 @@ pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Resul
     // The operator may have asked for more backups meanwhile, or the VM may have become a standby.
     let schedules = target.backup_settings()?.schedules;
     let is_unpruned = match schedules.iter().find(|now| now.job == *job && !now.paused) {
-        Some(schedule) => forget_old(target, &repository, schedule, &stored.backup).context(NOT_FREED)?,
+        Some(schedule) => tend(target, &repository, schedule, &stored.backup, caller)?,
         None => false,
     };
     Ok((stored, is_unpruned))
@@ -37,16 +44,17 @@ pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Resu
     pruned.map(drop).context(NOT_FREED)
 }
 
-/// Never forgets the new backup, whatever the clocks have said. Returns whether a prune had to be left out.
-fn forget_old(
+/// Verifies and forgets the schedule's backups. Returns whether a prune had to be left out.
+fn tend(
     target: &Target,
     repository: &Repository,
     schedule: &BackupSchedule,
     new: &Backup,
+    caller: &Caller,
 ) -> Result<bool> {
     let BackupJob { name, vm, .. } = &schedule.job;
-    let site = tracking::site(target, Some(name))?;
-    let catalog = tracking::catalog(repository, &site, name)?;
+    let site = tracking::site(target, Some(name)).context(NOT_FREED)?;
+    let catalog = tracking::catalog(repository, &site, name).context(NOT_FREED)?;
     let listed = catalog.listed.iter().find(|one| one.id == new.id);
     // The name may have gone to another VM since the run began.
     let Some(subject) = site
@@ -63,27 +71,54 @@ fn forget_old(
             .map(|one| catalog.backup(one)),
     );
     let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
-    let calendar = Calendar::new(&schedule.when)?;
+    let calendar = Calendar::new(&schedule.when).context(NOT_FREED)?;
     let judged = backups
         .iter()
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
-    let old: Vec<_> = judged
-        .filter(|(backup, is_kept)| !is_kept && backup.id != new.id)
-        .map(|(backup, _)| *backup)
-        .collect();
-    if !old.is_empty() {
-        repository.forget(&old)?;
+    // The new backup stays, whatever the clocks have said.
+    let kept = Vec::from_iter(judged.map(|(backup, is_kept)| is_kept || backup.id == new.id));
+    if times.len() == 1 || is_first_of(Period::Day, &calendar, &times) {
+        let others = backups
+            .iter()
+            .zip(&kept)
+            .filter(|(backup, is_kept)| **is_kept && backup.id != new.id);
+        let random = RandomState::new();
+        let other = others.min_by_key(|(backup, _)| random.hash_one(&backup.id));
+        let sample = Vec::from_iter([new].into_iter().chain(other.map(|(backup, _)| *backup)).cloned());
+        let verified = (repository.lock_to_read())
+            .and_then(|_lock| verify(repository, (&sample, Vec::new()), SAMPLE_PERCENT, caller));
+        verified.context("the backup was made, but a sample of the repository has failed its check")?;
     }
+    let has_forgotten = forget(repository, &backups, kept).context(NOT_FREED)?;
     let prunes = match schedule.when.every {
-        Some(_) => is_first_of_period(&calendar, &times),
-        None => !old.is_empty(),
+        Some(_) => is_first_of(PRUNES, &calendar, &times),
+        None => has_forgotten,
     };
-    Ok(prunes && repository.prune()?.is_some())
+    Ok(prunes && repository.prune().context(NOT_FREED)?.is_some())
 }
 
-/// Whether the last backup follows one of another period of [`PRUNES`].
-fn is_first_of_period(calendar: &Calendar, times: &[u64]) -> bool {
-    matches!(*times, [.., before, new] if calendar.number(PRUNES, before) != calendar.number(PRUNES, new))
+/// Forgets the backups that are not kept, unless one is the last with data that a later one lacks. Returns whether there were any.
+fn forget(repository: &Repository, backups: &[&Backup], mut kept: Vec<bool>) -> Result<bool> {
+    if kept.contains(&false) && backups.iter().any(|backup| backup.label.lost_bytes > 0) {
+        let index = repository.index()?;
+        let lacks = backups.iter().map(|backup| match backup.label.lost_bytes {
+            0 => Ok(Vec::new()),
+            _ => Ok(Manifest::read(&index, &index.top_files(backup)?)?.lost()),
+        });
+        keep_last_copies(&lacks.collect::<Result<Vec<_>>>()?, &mut kept);
+    }
+    let old = Vec::from_iter(
+        backups
+            .iter()
+            .zip(kept)
+            .filter_map(|(backup, is_kept)| (!is_kept).then_some(*backup)),
+    );
+    repository.forget(&old).map(|()| !old.is_empty())
+}
+
+/// Whether the last backup follows one of another period.
+fn is_first_of(period: Period, calendar: &Calendar, times: &[u64]) -> bool {
+    matches!(*times, [.., before, new] if calendar.number(period, before) != calendar.number(period, new))
 }
 
 #[cfg(test)]
@@ -96,7 +131,7 @@ mod tests {
             Calendar::in_utc(&Default::default()),
             Vec::from_iter((0..7500).step_by(300)),
         );
-        let pruning = (0..times.len()).filter(|&run| is_first_of_period(&calendar, &times[..=run]));
+        let pruning = (0..times.len()).filter(|&run| is_first_of(PRUNES, &calendar, &times[..=run]));
         assert_eq!(Vec::from_iter(pruning), [12, 24]);
     }
 }

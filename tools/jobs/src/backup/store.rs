@@ -13,8 +13,9 @@ use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
 use unibody_state::{Ancestry, BACKUP_PREFIX, BackupJob, Findings, IMAGE_SNAPSHOT, Keep};
 
-use super::manifest::{DEFINITION, Disk, FORMAT, MANIFEST, Manifest, Source};
-use super::pieces::{Transfer, plan};
+use super::lost::{self, Lost};
+use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, Source};
+use super::pieces::{Origin, Transfer, plan};
 use super::repository::{Backup, Label, NewBackup, Repository, Writer};
 use super::{tracking, watch};
 use crate::caller::Caller;
@@ -23,6 +24,8 @@ use crate::snapshot_reader::Reader;
 
 /// How long the snapshot of a backup waits for the next one, seconds.
 const SNAPSHOT_SECONDS: u32 = 35 * 24 * 3600;
+/// Most lost ranges in the result of a run. The manifest has all.
+const RANGES_MAX: usize = 1000;
 
 /// A backup that was made.
 #[derive(Debug, Serialize, Deserialize)]
@@ -31,6 +34,9 @@ pub struct Stored {
     pub backup: Backup,
     /// The bytes that were read from volumes.
     pub read: u64,
+    /// The first ranges that its volumes could not read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<Lost>,
     /// The location of its repository.
     #[serde(skip)]
     pub location: String,
@@ -159,6 +165,7 @@ fn find_disks(
             mirror: status.mirror,
             source: source.clone(),
             pieces: Vec::new(),
+            lost: Vec::new(),
         };
         disks.push((disk, sources));
     }
@@ -316,6 +323,7 @@ pub(super) fn store(
         ancestry,
         handed_over: occasion == Occasion::Handover,
         taken_over: false,
+        lost_bytes: 0,
         time: taken
             .map(|disk| disk.source.time)
             .min()
@@ -337,7 +345,7 @@ pub(super) fn store(
             "the snapshot of {} has two sizes",
             disk.name
         );
-        sources.push((pieces, client));
+        sources.push((pieces, Origin::new(clones[number].name(), client)));
         planned.push(disk);
     }
     let new = NewBackup {
@@ -356,21 +364,25 @@ pub(super) fn store(
         earlier: parent.map(|(_, files)| files).or_else(last),
         read: &read,
         is_tight: &is_tight,
+        needs_all: match occasion {
+            Occasion::Handover => Some("a handover takes only a complete backup"),
+            // Their schedules would forget the last complete backup, and raise no alert.
+            _ => (!site.tracks).then_some("nodes of an older version know no incomplete backups"),
+        },
+        target,
         caller,
     };
+    let mut lost = Vec::new();
     let write = |writer: &Writer<'_>| {
         let disks = transfer.store(writer, &mut planned, sources);
         caller.end_stage();
-        let manifest = Manifest {
-            format: FORMAT,
-            definition: definition.as_ref().map(String::len),
-            disks: planned,
-        };
+        let manifest = Manifest::new(definition.as_ref().map(String::len), planned);
+        lost = manifest.lost();
         let mut entries = vec![disks?, writer.file(MANIFEST, &serde_json::to_vec(&manifest)?)?];
         if let Some(text) = &definition {
             entries.push(writer.file(DEFINITION, text.as_bytes())?);
         }
-        anyhow::Ok(entries)
+        anyhow::Ok((entries, lost::total(&lost)))
     };
     let backup = watch::beside(target, &names, &is_tight, || {
         repository.store((lock, index), new, write, |index, files| {
@@ -390,8 +402,16 @@ pub(super) fn store(
             Ok((claimed.clone(), Findings::default()))
         })?;
     }
+    caller.warn_if((!lost.is_empty()).then(|| {
+        format!(
+            "the backup is incomplete. It lacks what could not be read: {}",
+            lost::describe(&lost)
+        )
+    }));
+    lost.truncate(RANGES_MAX);
     Ok(Stored {
         backup,
+        lost,
         read: read.into_inner(),
         location: job.location.clone(),
     })

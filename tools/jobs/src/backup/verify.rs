@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use anyhow::{Result, bail};
+use unibody_client::text::size;
 
 use super::Verified;
 use super::manifest::{DEFINITION, Manifest};
@@ -26,6 +27,13 @@ pub(super) fn verify(
         .map(|file| format!("{file} is damaged: remove it"))
         .collect();
     for (backup, number) in backups.iter().zip(0..) {
+        caller.warn_if((backup.label.lost_bytes > 0).then(|| {
+            let (name, lost) = (&backup.label.name, size(backup.label.lost_bytes));
+            format!(
+                "{name}@{} is incomplete: it lacks {lost} that could not be read when it was made",
+                backup.short_id()
+            )
+        }));
         let mut check = || {
             let files = index.files(backup)?;
             // All is read even after an error, since only damage that is found can be healed.

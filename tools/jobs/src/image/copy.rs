@@ -3,11 +3,13 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Write};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, bail};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
+use unibody_dataplane::ids::BLOCK;
 
 use super::fill;
 use crate::allocation::Allocation;
@@ -146,35 +148,92 @@ pub(crate) fn overwrite_parts(volume: &mut Client, at: u64, wanted: u16, data: &
     complete_all(volume, &mut left).map(|()| written)
 }
 
-/// Reads whole sectors of a volume. After an error, requests may still be in flight: do not use the client again.
+/// Reads whole sectors of a volume.
 pub(crate) fn read_range(volume: &mut Client, at: u64, len: usize) -> Result<&[u8]> {
-    read_slots(volume, at, len, |_| true)
-}
-
-/// The same for some slots. The others keep what they had.
-fn read_slots(volume: &mut Client, at: u64, len: usize, is_wanted: impl Fn(usize) -> bool) -> Result<&[u8]> {
-    let mut left = [0; PIECES];
-    for slot in (0..len.div_ceil(PIECE)).filter(|&slot| is_wanted(slot)) {
-        let offset = slot * PIECE;
-        volume.read(at + offset as u64, offset, PIECE.min(len - offset), slot);
-        left[slot] += 1;
+    match read_each(volume, at, &slots(len, u16::MAX))?.first() {
+        Some(failed) => bail!(unreadable(volume, at + failed.start as u64)),
+        None => Ok(volume.memory(0, len)),
     }
-    complete_all(volume, &mut left)?;
-    Ok(volume.memory(0, len))
 }
 
-/// Like [`read_range`], but fills only the MiBs of `bytes` that have a bit in `wanted`. Returns how many bytes these are.
-pub(crate) fn read_parts(volume: &mut Client, at: u64, wanted: u16, bytes: &mut [u8]) -> Result<usize> {
+/// The MiBs of `len` bytes that have a bit in `wanted`.
+fn slots(len: usize, wanted: u16) -> Vec<Range<usize>> {
+    let wanted = split(0..len, PIECE).filter(|slot| wanted >> (slot.start / PIECE) & 1 != 0);
+    wanted.collect()
+}
+
+fn split(range: Range<usize>, len: usize) -> impl Iterator<Item = Range<usize>> {
+    let end = range.end;
+    range.step_by(len).map(move |start| start..end.min(start + len))
+}
+
+/// Reads up to 16 ranges that count from `at` into the same ranges of the shared memory. Returns those that have failed, in order.
+fn read_each(volume: &mut Client, at: u64, ranges: &[Range<usize>]) -> Result<Vec<Range<usize>>> {
+    for (tag, range) in ranges.iter().enumerate() {
+        volume.read(at + range.start as u64, range.start, range.len(), tag);
+    }
+    let (mut left, mut has_failed) = (ranges.len(), [false; PIECES]);
+    while left > 0 {
+        volume.wait(|tag, result| (left, has_failed[tag]) = (left - 1, result < 0))?;
+    }
+    let failed = ranges
+        .iter()
+        .zip(has_failed)
+        .filter(|(_, has_failed)| *has_failed);
+    Ok(failed.map(|(range, _)| range.clone()).collect())
+}
+
+/// What [`read_parts`] has done.
+#[derive(Default)]
+pub(crate) struct Parts {
+    pub(crate) bytes: usize,
+    /// The bits of the MiBs that could not be read.
+    pub(crate) failed: u16,
+}
+
+/// Like [`read_range`], but fills only the MiBs of `bytes` that have a bit in `wanted`, and can be read.
+pub(crate) fn read_parts(volume: &mut Client, at: u64, wanted: u16, bytes: &mut [u8]) -> Result<Parts> {
     const { assert!(PIECE as u64 == unibody_client::snapshots::CHANGE_PART_BYTES) };
-    let is_wanted = |slot: usize| wanted >> slot & 1 != 0;
-    let (memory, mut read) = (read_slots(volume, at, bytes.len(), is_wanted)?, 0);
-    for (slot, part) in bytes.chunks_mut(PIECE).enumerate() {
-        if is_wanted(slot) {
-            part.copy_from_slice(&memory[slot * PIECE..][..part.len()]);
-            read += part.len();
+    let (slots, mut parts) = (slots(bytes.len(), wanted), Parts::default());
+    let failed = read_each(volume, at, &slots)?;
+    for slot in slots {
+        if failed.contains(&slot) {
+            parts.failed |= 1 << (slot.start / PIECE);
+        } else {
+            parts.bytes += slot.len();
+            bytes[slot.clone()].copy_from_slice(volume.memory(slot.start, slot.len()));
         }
     }
-    Ok(read)
+    Ok(parts)
+}
+
+/// Fills what can be read of the MiBs that [`read_parts`] has left. Returns the other blocks, as bytes of the volume.
+pub(crate) fn read_around(
+    volume: &mut Client,
+    at: u64,
+    failed: u16,
+    bytes: &mut [u8],
+) -> Result<Vec<Range<u64>>> {
+    let mut failed = slots(bytes.len(), failed);
+    for len in [UNIT, BLOCK] {
+        for range in std::mem::take(&mut failed) {
+            let parts = Vec::from_iter(split(range, len));
+            let again = read_each(volume, at, &parts)?;
+            for part in parts.into_iter().filter(|part| !again.contains(part)) {
+                bytes[part.clone()].copy_from_slice(volume.memory(part.start, part.len()));
+            }
+            failed.extend(again);
+        }
+    }
+    let place = |block: Range<usize>| at + block.start as u64..at + block.end as u64;
+    Ok(failed.into_iter().map(place).collect())
+}
+
+fn unreadable(volume: &Client, at: u64) -> String {
+    format!(
+        "{} answered with an I/O error in the MiB from byte {at} on: see `unibody status`",
+        volume.path().display()
+    )
 }
 
 fn complete_all(volume: &mut Client, left: &mut [usize; PIECES]) -> Result<()> {
@@ -219,7 +278,7 @@ impl Exportable for Client {
         let size = self.capacity();
         let len = |at: u64| (size - at).min(PIECE as u64) as usize;
         let (mut left, mut asked) = ([0; PIECES], VecDeque::new());
-        let (mut next, mut free) = (0, 0);
+        let (mut next, mut free, mut has_failed) = (0, 0, [false; PIECES]);
         loop {
             caller.check()?;
             while next < size && asked.len() < PIECES {
@@ -236,7 +295,10 @@ impl Exportable for Client {
                 return Ok(());
             };
             while left[slot] > 0 {
-                complete(self, &mut left)?;
+                self.wait(|slot, result| (left[slot], has_failed[slot]) = (0, result < 0))?;
+            }
+            if has_failed[slot] {
+                bail!(unreadable(self, at));
             }
             take(at, self.memory(slot * PIECE, len(at)))?;
         }

@@ -63,6 +63,7 @@ fn open<'a>(
     caller: &'a Caller,
 ) -> Result<(Option<Reader<'a>>, PathBuf)> {
     let Some(snapshot) = snapshot else {
+        target.check_finished(name)?;
         return Ok((None, target.local_socket(name)?));
     };
     let reader = Reader::open(target, name, snapshot, caller)?;

@@ -37,7 +37,7 @@ pub(crate) use archive::Archive;
 use bytes::Cursor;
 use container::Container;
 pub(crate) use copy::{
-    RANGE_MAX, SECTOR, UNIT, connect, overwrite_parts, read_parts, read_range, write_range,
+    RANGE_MAX, SECTOR, UNIT, connect, overwrite_parts, read_around, read_parts, read_range, write_range,
 };
 pub use export::{ExportVolume, Exported, ServeNbd};
 pub use format::Format;

@@ -1,6 +1,7 @@
 //! Does the same with each of several VMs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use unibody_client::Target;
@@ -13,6 +14,9 @@ use crate::vm::delete;
 
 /// Seconds that each guest has to shut down.
 const GUEST_SECONDS: u64 = 60;
+/// How long the task waits for the next VM to start or stop, and the pause between two looks.
+const PATIENCE: Duration = Duration::from_secs(2 * GUEST_SECONDS);
+const PAUSE: Duration = Duration::from_secs(1);
 
 fn one(all: &EachVm, name: &str, target: &Target, caller: &Caller) -> Result<()> {
     let client = target.cluster()?;
@@ -56,6 +60,45 @@ fn one(all: &EachVm, name: &str, target: &Target, caller: &Caller) -> Result<()>
     }
 }
 
+/// Waits until the VMs run or are stopped, since the task is not done before. Returns the others, each with its state.
+fn late<'a>(
+    all: &EachVm,
+    names: Vec<&'a String>,
+    target: &Target,
+    caller: &Caller,
+) -> Result<Vec<(&'a str, String)>> {
+    let goal = match all.verb {
+        VmVerb::Start => "running",
+        VmVerb::Stop => "stopped",
+        _ => return Ok(Vec::new()),
+    };
+    let (mut left, mut end) = (BTreeSet::from_iter(names), Instant::now() + PATIENCE);
+    loop {
+        let (vms, before) = (target.cluster()?.status()?.vms, left.len());
+        let vms = Vec::from_iter(
+            vms.into_iter()
+                .filter(|vm| vm.state != goal && left.contains(&vm.name)),
+        );
+        let late = Vec::from_iter(vms.into_iter().filter_map(|vm| {
+            let why = format!(
+                "it is {}{}",
+                vm.state,
+                vm.error.map(|why| format!("; {why}")).unwrap_or_default()
+            );
+            Some((*left.get(&vm.name)?, why))
+        }));
+        left = late.iter().map(|(name, _)| *name).collect();
+        if left.len() < before {
+            end = Instant::now() + PATIENCE;
+        }
+        if late.is_empty() || Instant::now() > end {
+            return Ok(late.into_iter().map(|(name, why)| (&**name, why)).collect());
+        }
+        caller.check()?;
+        std::thread::sleep(PAUSE);
+    }
+}
+
 pub(super) fn run(all: &EachVm, target: &Target, caller: &Caller) -> Result<()> {
     let mut failed = BTreeMap::new();
     for (done, name) in (0..).zip(&all.vms) {
@@ -68,6 +111,10 @@ pub(super) fn run(all: &EachVm, target: &Target, caller: &Caller) -> Result<()> 
                 .err()
                 .map(|error| (&**name, format!("{name}: {error:#}"))),
         );
+    }
+    let asked = all.vms.iter().filter(|name| !failed.contains_key(name.as_str()));
+    for (name, why) in late(all, asked.collect(), target, caller)? {
+        failed.insert(name, format!("{name}: {why}"));
     }
     let (names, reasons): (Vec<_>, Vec<_>) = failed.into_iter().unzip();
     ensure!(

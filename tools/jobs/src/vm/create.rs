@@ -178,6 +178,7 @@ impl<'a> NewVm<'a> {
             import.as_ref().map_or(size, |import| import.size),
             self.copies,
         );
+        new.unfinished = import.is_some();
         if self.spec.volumes.iter().any(|disk| disk.name == name) {
             (new.mirror, new.layout) = (self.mirror, self.layout.clone());
         } else {

@@ -38,7 +38,10 @@ pub(super) fn text(backups: &[Backup]) -> String {
             format!("{}@{}", backup.label.name, backup.short_id()),
             of(backup),
             local_time(backup.label.time),
-            size(backup.data),
+            match backup.label.lost_bytes {
+                0 => size(backup.data),
+                lost => format!("{}, lacks {}", size(backup.data), size(lost)),
+            },
             size(backup.added),
             if expires { "by schedule" } else { "until forgotten" }.into(),
             format!("{:.8}", backup.label.site.as_deref().unwrap_or("-")),

@@ -18,7 +18,7 @@ use unibody_client::backups::UNPRUNED;
 use unibody_client::guest_files::FileSource;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
-    Access, Backup, Catalog, ForgetBackup, ListBackups, MakeBackup, RestoreBackup, Restored, Stored,
+    Access, Backup, Catalog, ForgetBackup, ListBackups, Lost, MakeBackup, RestoreBackup, Restored, Stored,
     Verified, VerifyBackups, connect, prune, prune_scheduled, run_scheduled,
 };
 use unibody_jobs::{Caller, local_time};
@@ -52,7 +52,8 @@ pub(crate) struct BackupArgs {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up a volume, or a VM with all its disks at one instant. The first run creates the repository.
+    /// Back up a volume, or a VM with all its disks at one instant. The first run creates the repository. Exits with 1 if blocks
+    /// could not be read, so that the backup is incomplete.
     Run {
         /// The VM or volume.
         name: String,
@@ -172,7 +173,7 @@ struct RestoreArgs {
     /// On a standalone node: serve the volume at this vhost-user socket.
     #[arg(long)]
     socket: Option<PathBuf>,
-    /// Restore what is intact of a damaged backup. What is lost reads as zeros, and is listed.
+    /// Restore what is intact of a damaged or incomplete backup. What is lost reads as zeros, and is listed.
     #[arg(long)]
     salvage: bool,
     /// Overwrite the volumes of the stopped VM. What they had is kept as a snapshot for 7 days.
@@ -365,10 +366,16 @@ fn report_run(stored: &Stored, out: Out) -> Result<()> {
         size(stored.read),
     );
     let (added, location) = (size(stored.backup.added), &stored.location);
+    report_lost(&stored.lost);
     out.done(
         &format!("{name}@{id}: {read} read, {added} added to {location}"),
         &json!(stored),
-    )
+    )?;
+    if !stored.lost.is_empty() {
+        // As other commands that have found something. The job has ended, and an error would print a second result.
+        std::process::exit(1);
+    }
+    Ok(())
 }
 
 fn report_list(backups: &[Backup], out: Out) -> Result<()> {
@@ -383,8 +390,7 @@ fn report_verify(verified: &Verified, out: Out) -> Result<()> {
     )
 }
 
-fn report_restore(restored: &Restored, out: Out) -> Result<()> {
-    let Restored { backup, vm, lost, .. } = restored;
+fn report_lost(lost: &[Lost]) {
     for range in lost.iter().take(RANGES_SHOWN) {
         let (volume, offset, bytes) = (&range.volume, range.offset, range.bytes);
         let (len, at) = (size(bytes), size(offset));
@@ -396,6 +402,11 @@ fn report_restore(restored: &Restored, out: Out) -> Result<()> {
             lost.len() - RANGES_SHOWN
         );
     }
+}
+
+fn report_restore(restored: &Restored, out: Out) -> Result<()> {
+    let Restored { backup, vm, lost, .. } = restored;
+    report_lost(lost);
     let (name, of, when) = (
         vm.as_ref().unwrap_or_else(|| &restored.volumes[0]),
         &backup.label.name,

@@ -92,7 +92,7 @@ pub(super) struct SetArgs {
     /// Whether that freezes its file systems for snapshots and backups.
     #[arg(long, group = "change", value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     freeze: Option<bool>,
-    /// Whether it is protected from deletion, and from being overwritten by a backup.
+    /// Whether it is protected from deletion, from restores, and from losing a disk.
     #[arg(long, group = "change", value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     protect: Option<bool>,
     /// Any text about it.

@@ -586,6 +586,11 @@ fn delete(client: &Client, job: &VmDeletion, out: Out) -> Result<()> {
     let (name, Deleted { deleted, kept }) = (&job.name, delete::run(job, &client.into())?);
     let text = match kept[..] {
         [] => String::new(),
+        _ if client.status()?.standbys.iter().any(|one| one.name == *name) => {
+            format!(
+                "{name}: deleted; its standby stays, with its volumes, until `unibody standby remove {name} --volumes`"
+            )
+        }
         _ => format!(
             "{name}: deleted; its volumes stay until `unibody volume delete`: {}",
             kept.join(", ")

@@ -125,6 +125,9 @@ fn connections(vm: &VmSummary) -> String {
 pub(super) fn text(detail: &VmDetail) -> String {
     let vm = &detail.summary;
     let mut text = format!("{}: {}", vm.name, vm.state);
+    if vm.standby {
+        text += ", as a standby for another site";
+    }
     if let Some(node) = &vm.node {
         text += &format!(" on {node}");
     }

@@ -9,14 +9,14 @@ use unibody_harness::{Cluster, each, wait, words};
 use super::standby::{back_up, sites, stop};
 use super::{fill, verify};
 
-fn ids(site: &Cluster, name: &str) -> Vec<Value> {
+pub(super) fn ids(site: &Cluster, name: &str) -> Vec<Value> {
     each(&site.json(1, &["backup", "list", name]))
         .map(|one| one["id"].clone())
         .collect()
 }
 
 /// Runs a schedule that keeps one backup, and ends it. Returns that backup.
-fn run_schedule(site: &Cluster, name: &str) -> Value {
+pub(super) fn run_schedule(site: &Cluster, name: &str) -> Value {
     site.run(1, &["backup", "schedule", name, "--every=7d", "--last=1"]);
     let run = wait("the schedule has run", || {
         let last = site.json(1, &words("backup schedule"))["schedules"][0]["last"].clone();
@@ -27,7 +27,7 @@ fn run_schedule(site: &Cluster, name: &str) -> Value {
     ids(site, name).pop().unwrap()
 }
 
-fn await_alert(site: &Cluster, title: &str, is_raised: bool) {
+pub(super) fn await_alert(site: &Cluster, title: &str, is_raised: bool) {
     wait(title, || {
         (site.run(1, &words("alert list")).contains(title) == is_raised).then_some(())
     });
@@ -68,6 +68,16 @@ fn a_renamed_vm_keeps_its_backups_and_its_standby() {
     // The VM that was handed over is not half deleted, and a forced start closes its handover.
     first.run(1, &words("standby hand-over shop"));
     first.refuses(1, &words("vm delete shop --volumes --snapshots"), "is a standby");
+    let token = first.json(1, &words("token add otto --role operator"))["token"].clone();
+    let mut operator = unibody_harness::program();
+    operator.args(["vm", "delete", "shop", "--api", &first.address(1)]);
+    let refusal = operator
+        .env("UNIBODY_TOKEN", token.as_str().unwrap())
+        .output()
+        .unwrap()
+        .stderr;
+    assert!(String::from_utf8_lossy(&refusal).contains("only an admin"));
+    assert!(first.run(1, &words("vm status shop")).contains("as a standby"));
     first.run(1, &words("standby fail-over shop --force"));
     stop(&first, "shop");
     let marker = format!("shop@{}", ids(&first, "shop").pop().unwrap().as_str().unwrap());

@@ -188,3 +188,47 @@ fn one_directory_stands_in_for_a_key_that_was_never_exported() {
     cluster.wait_whole(1);
     cluster.end();
 }
+
+#[test]
+fn the_key_in_the_safe_stays_valid_until_the_new_one_is_stored() {
+    let mut cluster = Cluster::start(1, "256M");
+    let export = words("cluster recovery-key");
+    let in_use = |cluster: &Cluster| cluster.status(1)["recovery_key"].as_str().map(str::to_owned);
+    let into = |cluster: &Cluster, path: &str| {
+        let file = fs::File::create(path).unwrap();
+        cluster
+            .command(1, &export)
+            .stdout(file)
+            .status()
+            .unwrap()
+            .success()
+    };
+    assert!(!into(&cluster, "/dev/full") && in_use(&cluster).is_none());
+    let (old, new) = (cluster.export_key(), cluster.str("new"));
+    let first = in_use(&cluster);
+    assert!(
+        fs::read_to_string(&old)
+            .unwrap()
+            .trim()
+            .ends_with(first.as_ref().unwrap())
+    );
+    cluster.run(1, &words("cluster rotate"));
+    assert!(!into(&cluster, "/dev/full"));
+    // The reader of a pipe may not have stored it.
+    fs::write(&new, cluster.run(1, &export)).unwrap();
+    cluster.refuses(
+        1,
+        &["cluster", "recovery-key", "--confirm", &old],
+        "not the newest",
+    );
+    assert!(in_use(&cluster) == first && cluster.run(1, &["status"]).contains("cluster recovery-key"));
+    cluster.lose(&[1]);
+    cluster.rescue(&[(1, &["--key", &old, "--yes"])]);
+    cluster.come_back(&[1]);
+
+    cluster.run(1, &["cluster", "recovery-key", "--confirm", &new]);
+    let second = in_use(&cluster);
+    assert!(second != first && !cluster.run(1, &["status"]).contains("cluster recovery-key"));
+    cluster.run(1, &words("cluster rotate"));
+    assert!(into(&cluster, &new) && in_use(&cluster) != second);
+}

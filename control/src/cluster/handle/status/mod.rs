@@ -63,6 +63,7 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
             .site()
             .filter(|_| state.format >= unibody_state::FORMAT_WITH_RECOVERY),
         shutdown: crate::shutdown::status(state),
+        recovery_key: crate::volumes::recovery_key::fingerprint(state),
         standbys: (state.standbys.iter())
             .map(|(name, one)| standbys::summary(state, name, one, crate::clock::now()))
             .collect(),
@@ -423,6 +424,7 @@ pub(crate) fn vm(state: &State, name: &str, vm: &Vm, runs: Option<bool>) -> VmSu
         publish: vm.publish.iter().map(ToString::to_string).collect(),
         ha: vm.ha,
         tags: vm.labels.tags.clone(),
+        standby: state.standbys.contains_key(name),
         protected: vm.labels.protected,
         restoring: vm.restoring.clone(),
         limit: (vm.limit != Default::default()).then(|| vm.limit.into()),

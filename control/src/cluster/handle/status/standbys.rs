@@ -19,13 +19,17 @@ pub(super) fn summary(state: &State, name: &str, standby: &Standby, now: u64) ->
         .map(|(id, _)| id.clone());
     let (point, lag_max) = (standby.point.as_ref(), standby.settings.lag_max);
     let lag = point.map(|point| now.saturating_sub(point.time));
-    let ready = point.is_some_and(|point| state.is_intact(point));
+    let ready = point.is_some_and(|point| state.is_ready(point));
     let problem = if standby.is_leaving && task.is_none() {
         Some(format!(
             "its handover has not finished: repeat `unibody standby hand-over {name}`, or cancel it with `unibody standby remove {name}`"
         ))
     } else if let Some(error) = error {
         Some(format!("its last update has failed: {error}"))
+    } else if let Some(volume) = point.and_then(|point| state.damaged_in(point)) {
+        Some(format!(
+            "its volume {volume} is damaged, until an update has written it again from the backup"
+        ))
     } else if !ready {
         task.is_none()
             .then(|| format!("it can not fail over yet: run `unibody standby sync {name}`"))

@@ -13,6 +13,7 @@ fn commands() -> Vec<Command> {
         add_disk(DISK, NodeId(1), "d1"),
         create_volume("a", vec![vec![DISK]]),
         define_vm("a", &["a"], Default::default(), 8),
+        create_volume("u", vec![vec![DISK]]).unfinished_if(true),
     ];
     let id = |digit: &str| digit.repeat(16);
     let ancestry = json!({
@@ -29,6 +30,8 @@ fn commands() -> Vec<Command> {
     let point = json!({ "backup": "b", "site": "s", "time": 1, "definition": "d", "snapshots": {}, "ancestry": ancestry });
     let more = [
         json!({ "backups": { "connect": { "location": "/r", "password": "p" } } }),
+        json!({ "salvage": [{ "name": "a", "id": 1 }, { "damaged": 65536 }] }),
+        json!({ "salvage": [{ "name": "a", "id": 1 }, "finish"] }),
         track(true),
         track(false),
         json!({ "standby": ["b", { "follow": { "repository": "/r", "lag_max": 60, "mirror": null } }] }),

@@ -51,6 +51,8 @@ const TAKEN_OVER: &str = "taken-over";
 const SITE: &str = "site=";
 /// The beginning of the tag with [`Backup::order`]. A backup has it only if that is not its time.
 const ORDER: &str = "order=";
+/// The beginning of the tag with [`Label::lost_bytes`].
+const LOST: &str = "lost=";
 
 /// What is said about a backup when it is made.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -72,9 +74,16 @@ pub struct Label {
     /// It repeats the backup that a failover has started, and that cluster runs the VM from now on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub taken_over: bool,
+    /// It is incomplete: its volumes could not read so many bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lost_bytes: u64,
     /// Whose it is, and what it continues. A catalog derives this for the backups of older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ancestry: Option<Ancestry>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Label {
@@ -135,6 +144,9 @@ impl Backup {
                     .map(str::to_owned),
                 handed_over: snapshot.tags.contains(HANDED_OVER),
                 taken_over: snapshot.tags.contains(TAKEN_OVER),
+                lost_bytes: (snapshot.tags.iter())
+                    .find_map(|tag| tag.strip_prefix(LOST)?.parse().ok())
+                    .unwrap_or_default(),
                 ancestry: tags::read(
                     Vec::from_iter(snapshot.tags.iter())
                         .iter()
@@ -357,13 +369,13 @@ impl Repository {
         self.mend(&guard(&index.suspects))
     }
 
-    /// Makes a backup of the entries that `write` returns. It becomes visible only if a new index has all their data, and
+    /// Makes a backup of the entries that `write` returns, with [`Label::lost_bytes`]. It becomes visible only if a new index has all their data, and
     /// `check` accepts it. A run that fails frees its space if it can.
     pub(super) fn store(
         &self,
         (lock, index): (Lock, Index),
         new: NewBackup<'_>,
-        write: impl FnOnce(&Writer<'_>) -> Result<Vec<Entry>>,
+        write: impl FnOnce(&Writer<'_>) -> Result<(Vec<Entry>, u64)>,
         check: impl FnOnce(&Index, &Files) -> Result<()>,
     ) -> Result<Backup> {
         let stored = self.store_locked(index, new, write, check);
@@ -377,7 +389,7 @@ impl Repository {
         &self,
         index: Index,
         NewBackup { label, after, parent }: NewBackup<'_>,
-        write: impl FnOnce(&Writer<'_>) -> Result<Vec<Entry>>,
+        write: impl FnOnce(&Writer<'_>) -> Result<(Vec<Entry>, u64)>,
         check: impl FnOnce(&Index, &Files) -> Result<()>,
     ) -> Result<Backup> {
         let mut snapshot = SnapshotFile {
@@ -413,7 +425,11 @@ impl Repository {
         snapshot.paths.add(format!("/{}", label.name));
         snapshot.parent = parent.and_then(|id| id.parse().ok());
         let writer = Writer::new(&index, &self.cipher, time)?;
-        let top = writer.directory(&label.name, write(&writer)?)?;
+        let (entries, lost_bytes) = write(&writer)?;
+        if lost_bytes > 0 {
+            snapshot.tags.add(format!("{LOST}{lost_bytes}"));
+        }
+        let top = writer.directory(&label.name, entries)?;
         let (tree, mut summary) = writer.finish(top)?;
         snapshot.tree = tree;
         drop(index);

@@ -62,32 +62,35 @@ impl Index {
         Ok(parts)
     }
 
-    /// How `len` local bytes become the file `new`. They equal `old`, except for the MiBs in `unknown`. `read` fills the MiBs of a mask.
+    /// How `len` local bytes become the file `new`. They equal `old`, except for the MiBs in `unknown`. `read` fills the MiBs of a mask,
+    /// and returns those that it could not read.
     pub(in crate::backup) fn patch(
         &self,
         [old, new]: [File<'_>; 2],
         len: usize,
-        mut unknown: u16,
-        read: impl FnOnce(u16, &mut [u8]) -> Result<()>,
+        unknown: u16,
+        read: impl FnOnce(u16, &mut [u8]) -> Result<u16>,
     ) -> Result<Patch> {
         let (old, mut new) = (self.padded(old, len).unwrap_or_default(), self.padded(new, len)?);
-        new.retain(|part| mask(&part.0) & unknown != 0 || !old.contains(part));
-        if new.is_empty() {
+        let may_differ = |part: &Part| mask(&part.0) & unknown != 0 || !old.contains(part);
+        if !new.iter().any(may_differ) {
             return Ok(Patch::default());
         }
         // A repository that restic has created cuts files by their content. Whole MiBs are written, so the rest must be read.
-        if new
-            .iter()
-            .any(|(range, _)| range.start % MIB != 0 || range.end != (range.start + MIB).min(len))
-        {
-            unknown = u16::MAX;
-        }
+        let is_odd = |(range, _): &Part| range.start % MIB != 0 || range.end != (range.start + MIB).min(len);
+        let wanted = match new.iter().any(|part| may_differ(part) && is_odd(part)) {
+            true => u16::MAX,
+            false => unknown,
+        };
         let mut patch = Patch {
             bytes: vec![0; len],
             ..Patch::default()
         };
-        read(unknown, &mut patch.bytes)?;
-        new.retain(|(range, id)| mask(range) & unknown == 0 || hash(&patch.bytes[range.clone()]) != **id);
+        let unreadable = read(wanted, &mut patch.bytes)?;
+        new.retain(|part @ (range, id)| {
+            let differs = || mask(range) & wanted == 0 || hash(&patch.bytes[range.clone()]) != **id;
+            mask(range) & unreadable != 0 || may_differ(part) && differs()
+        });
         for (range, _) in &new {
             patch.mask |= mask(range);
             patch.bytes[range.clone()].fill(0);

@@ -290,7 +290,7 @@ impl Job<'_> {
             "this site has a VM {name}. If it runs at the other site now, --replace makes this one its standby, and keeps its disks as a snapshot"
         );
         ensure!(
-            !is_new || vm.is_none_or(|vm| !vm.protected),
+            !(is_new || was_leaving) || vm.is_none_or(|vm| !vm.protected),
             "VM {name} is protected: end that first, with `unibody vm set {name} --protect off`"
         );
         ensure!(
@@ -420,9 +420,10 @@ impl Job<'_> {
         }
         match point.as_ref().filter(|_| !self.work.volumes && !is_leaving) {
             Some(point) if self.is_ready()? => self.restore(point)?,
-            Some(_) => self
-                .caller
-                .warn("the recovery point is damaged, so the volumes may be between two backups".to_owned()),
+            Some(point) => self.caller.warn(match self.restore(point) {
+                Ok(()) => "the recovery point is damaged: see `unibody status`".into(),
+                Err(_) => "the recovery point is damaged, so the volumes may be between two backups".into(),
+            }),
             None => {}
         }
         self.change(StandbyCommand::End { start: false })?;

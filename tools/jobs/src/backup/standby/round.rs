@@ -1,15 +1,18 @@
 //! Makes the volumes of a standby equal to a backup, and makes that its recovery point.
 //!
 //! A volume is known where it has not changed since a snapshot whose backup the repository still has. The rest is read and compared
-//! by its hashes. So a round needs no cleanup after a crash, and a failback is an ordinary round.
+//! by its hashes. So a round needs no cleanup after a crash, and a failback is an ordinary round. A damaged volume is read in full.
+//!
+//! An incomplete backup is never applied: its zeros would pass for data.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 use unibody_client::Serving;
-use unibody_client::ancestry::{Listed, Receipt, Site, wanted};
+use unibody_client::ancestry::{Listed, Receipt, Site, continues, wanted};
 use unibody_client::api::NewVolume;
+use unibody_client::salvage::{SalvageAction, SalvageRequest};
 use unibody_client::standby::StandbyAction;
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
@@ -140,7 +143,7 @@ impl Job<'_> {
         self.tidy(name, applied)?;
         // Only a snapshot that expires is refused on nearly full disks.
         let now = self.snapshot(name, volume.is_image(), (!is_urgent).then_some(SURVEY_SECONDS))?;
-        let since_base = base.and_then(|base| {
+        let since_base = base.filter(|_| volume.damage.is_none()).and_then(|base| {
             let old = base.disk(name)?;
             let snapshot = match point?.backup {
                 Some(_) => applied?,
@@ -157,7 +160,10 @@ impl Job<'_> {
         Ok(Local {
             size: changes.size,
             equals,
-            unknown: changes.masks().collect(),
+            unknown: match volume.damage {
+                Some(_) => overwrite::everything(changes.size),
+                None => changes.masks().collect(),
+            },
         })
     }
 
@@ -190,7 +196,7 @@ impl Job<'_> {
         &self,
         index: &Index,
         new: (&Disk, &Files),
-        local: Local<'_>,
+        (local, is_damaged): (Local<'_>, bool),
         traffic: &mut Traffic,
     ) -> Result<()> {
         let mut volume = overwrite::connect(self.target, new.0, local.size)?;
@@ -202,7 +208,31 @@ impl Job<'_> {
             traffic,
             &mut |_| Ok(()),
             self.caller,
-        )
+        )?;
+        match is_damaged {
+            true => overwrite::read_back(
+                index,
+                new,
+                overwrite::everything(volume.capacity()),
+                &mut volume,
+                self.caller,
+            ),
+            false => Ok(()),
+        }
+    }
+
+    /// The last complete backup that an incomplete one continues, if the standby may have that.
+    fn complete_before<'a>(
+        &self,
+        incomplete: &Listed,
+        point: Option<&RecoveryPoint>,
+        (site, catalog): (&Site, &'a Catalog),
+    ) -> Option<&'a Listed> {
+        let mut complete = catalog.listed.clone();
+        complete.retain(|one| catalog.backup(one).label.lost_bytes == 0);
+        let found = wanted(self.name, point, site, &complete).ok()??;
+        let is_before = continues(&incomplete.ancestry, &found.ancestry.at);
+        catalog.listed.iter().find(|one| is_before && one.id == found.id)
     }
 
     /// Applies the backup with the identity `chosen`, or else the one that the standby should have.
@@ -224,36 +254,58 @@ impl Job<'_> {
             None => self.wanted(point, &site, &catalog, &standby.settings.repository)?,
         };
         self.explain_newer(backup, &site, all);
+        let outcome = match catalog.backup(backup).label.lost_bytes {
+            0 => self.advance(standby, repository, (&site, &catalog), backup),
+            lost => {
+                let complete = self.complete_before(backup, point, (&site, &catalog));
+                let advanced = complete.map(|one| self.advance(standby, repository, (&site, &catalog), one));
+                advanced.transpose().and_then(|_| bail!(
+                    "the newest backup {backup} lacks {} that its site could not read, so the standby stays at the last complete one. Mend the volume there: see `unibody status`",
+                    size(lost)
+                ))
+            }
+        };
+        let told = outcome.as_ref().map(drop).map_err(|why| format!("{why:#}"));
+        self.report(repository, (&site, backup), Some(told));
+        outcome
+    }
+
+    /// Makes a complete backup the recovery point, unless it is that.
+    fn advance(
+        &self,
+        standby: &Standby,
+        repository: &Repository,
+        (site, catalog): (&Site, &Catalog),
+        backup: &Listed,
+    ) -> Result<Applied> {
+        let (point, all) = (standby.point.as_ref(), &catalog.listed);
         let mut applied = Applied {
             backup: catalog.backup(backup).clone(),
             traffic: Traffic::default(),
             is_handed_over: backup.handed_over && backup.site != site.id,
         };
         let last = point.and_then(|point| point.backup.as_ref());
-        let mut outcome = Ok(());
         if last != Some(&backup.id) || !self.is_ready()? {
-            self.report(repository, (&site, backup), None);
+            self.report(repository, (site, backup), None);
             let is_own = |one: &Listed| one.vm && one.name == self.name && one.site == site.id;
             let base = all
                 .iter()
                 .rfind(|one| last.map_or(is_own(one), |id| one.id == *id));
-            outcome = self.apply(
+            self.apply(
                 standby,
                 repository,
-                (&site, base.map(|base| catalog.backup(base))),
+                (site, base.map(|base| catalog.backup(base))),
                 &mut applied,
-            );
+            )?;
         } else if let Some(point) = point.filter(|point| site.tracks && point.ancestry.is_none()) {
             // The point is from before the upgrade. A forced failover needs its place without the repository.
             let ancestry = Some(backup.ancestry.clone().into());
-            outcome = self.change(StandbyCommand::Advance(RecoveryPoint {
+            self.change(StandbyCommand::Advance(RecoveryPoint {
                 ancestry,
                 ..point.clone()
-            }));
+            }))?;
         }
-        let told = outcome.as_ref().copied().map_err(|why| format!("{why:#}"));
-        self.report(repository, (&site, backup), Some(told));
-        outcome.map(|()| applied)
+        Ok(applied)
     }
 
     /// `base` is the backup of the point, or else this site's last one.
@@ -269,6 +321,12 @@ impl Job<'_> {
         let new = Contents::read(&index, backup)
             .and_then(|new| new.manifest.check(&index, &new.files).map(|()| new));
         let new = new.with_context(|| format!("the backup {} can not be used", backup.short_id()))?;
+        // Its tag may have been removed.
+        ensure!(
+            new.manifest.lost().is_empty(),
+            "the backup {} is incomplete",
+            backup.short_id()
+        );
         let definition = String::from_utf8(index.read(&new.files, DEFINITION)?)?;
         VmSpec::parse_unplaced(&definition)
             .context("the definition in the backup can not be used: upgrade this site")?;
@@ -283,7 +341,7 @@ impl Job<'_> {
                 self.change(StandbyCommand::Own(name.clone()))?;
                 planned.push((
                     disk,
-                    false,
+                    None,
                     Local {
                         size: disk.size,
                         ..Local::default()
@@ -297,15 +355,23 @@ impl Job<'_> {
             );
             planned.push((
                 disk,
-                volume.is_image(),
+                Some(volume),
                 // If an interrupted round has filled the disks, only a restore makes room for the next.
                 self.survey(volume, point, base.as_ref(), is_urgent)
                     .inspect_err(|_| _ = point.map(|point| self.restore(point)))?,
             ));
         }
-        let mut snapshots = BTreeMap::new();
-        for (disk, is_image, local) in planned {
-            let updated = self.update(&index, (disk, &new.files), local, &mut applied.traffic);
+        let (mut snapshots, mut mended) = (BTreeMap::new(), Vec::new());
+        for (disk, volume, local) in planned {
+            let is_image = volume.is_some_and(VolumeStatus::is_image);
+            let is_damaged = volume.is_some_and(|volume| volume.damage.is_some());
+            mended.extend(is_damaged.then_some(&disk.name));
+            let updated = self.update(
+                &index,
+                (disk, &new.files),
+                (local, is_damaged),
+                &mut applied.traffic,
+            );
             updated
                 .map_err(|error| space::explain(self.target, &disk.name, error))
                 .inspect_err(|_| _ = point.filter(|_| is_urgent).map(|point| self.restore(point)))?;
@@ -324,6 +390,11 @@ impl Job<'_> {
                 .filter(|_| site.tracks)
                 .map(Box::new),
         }))?;
+        for volume in mended {
+            let (action, plan) = (SalvageAction::Acknowledge, None);
+            self.target
+                .salvage(volume, Some(SalvageRequest { action, plan }))?;
+        }
         for volume in &standby.volumes {
             match snapshots.get(volume) {
                 None => _ = self.release(volume, !status.vms.iter().any(|vm| vm.volumes.contains(volume)))?,

@@ -284,7 +284,7 @@ impl Job<'_> {
         let reached = self.reach().and_then(|repository| {
             let failed = self.sync(&repository).err();
             self.caller
-                .warn_if(failed.map(|why| format!("no newer backup was applied: {why:#}")));
+                .warn_if(failed.map(|why| format!("the update has failed: {why:#}")));
             Ok((self.catalog(&repository)?.1, repository))
         });
         let unknown = |why: &anyhow::Error| {
@@ -350,7 +350,16 @@ impl Job<'_> {
             name: name.into(),
             ..VmSpec::parse_unplaced(&point.definition)?
         })?;
-        let vms = self.client.status()?.vms;
+        let status = self.client.status()?;
+        let (vms, volumes) = (status.vms, status.volumes.into_iter().map(|one| one.volume));
+        // Without --force, the update has just mended them.
+        for volume in volumes.filter(|volume| point.snapshots.contains_key(&volume.name)) {
+            self.caller.warn_if(
+                volume
+                    .damage
+                    .map(|what| format!("volume {} is damaged: {what}", volume.name)),
+            );
+        }
         ensure!(
             vms.iter().all(|vm| vm.name != name
                 || vm

@@ -1,0 +1,108 @@
+//! What keeps a volume from being whole, beside lost disks. Since format 24.
+//!
+//! * An owner reports the places in which it has found a block without a valid copy. They stay recorded until an operator
+//!   acknowledges them, or a backup is written over the volume.
+//! * The command that creates a volume for an import or a restore marks it as *unfinished*, and the job removes the mark. So a job that
+//!   is killed leaves no volume that looks whole.
+
+use std::sync::Arc;
+
+use unibody_dataplane::mirror::Damage;
+
+use crate::{Applied, Command, FORMAT_WITH_DAMAGE, Keep, Named, Refused, SalvageCommand, State, Volume};
+
+/// Most places that are recorded for one volume.
+pub const DAMAGED_MAX: usize = 64;
+
+impl Command {
+    /// Wraps the creation of a volume in [`Command::Unfinished`].
+    pub fn unfinished_if(self, is_unfinished: bool) -> Self {
+        match is_unfinished {
+            true => Command::Unfinished(Box::new(self)),
+            false => self,
+        }
+    }
+}
+
+impl Volume {
+    /// Whether it has lost data, and nobody has acknowledged that.
+    pub fn is_damaged(&self) -> bool {
+        !self.salvage.lost.is_empty() || !self.salvage.damaged.is_empty()
+    }
+
+    pub(crate) fn forget_damage(&mut self) {
+        let salvage = Arc::make_mut(&mut self.salvage);
+        salvage.lost.clear();
+        salvage.damaged.clear();
+    }
+}
+
+impl State {
+    /// The command that records what the owner of a volume has found, unless that is known or does not matter.
+    pub fn record_of_damage(&self, name: &str, Damage { offset, snapshots }: Damage) -> Option<Command> {
+        let mut volumes = self.with_bases(name);
+        // A temporary clone stands for the snapshot that it reads, and is deleted soon.
+        let (name, volume) = volumes.find(|(_, volume)| volume.past.until.is_none())?;
+        let (chunk, _) = volume.geometry().locate(offset);
+        let is_known = |(_, volume): (_, &Volume)| {
+            let salvage = &volume.salvage;
+            salvage.withheld.contains_key(&chunk)
+                || salvage.buried.contains(&chunk)
+                || salvage.lost.contains(&chunk)
+        };
+        // After a restore has mended a volume, the snapshots that expire still have the damage.
+        let matters = snapshots.is_none_or(|(oldest, newest)| {
+            let mut showing = (volume.past.retained.iter())
+                .filter(|one| (oldest..=newest).contains(&one.version.version()));
+            showing.any(|one| one.keep == Keep::Forever || one.clones > 0)
+        });
+        let damaged = &volume.salvage.damaged;
+        let is_new =
+            damaged.len() < DAMAGED_MAX && !damaged.contains(&offset) && !self.with_bases(name).any(is_known);
+        let named = Named {
+            name: name.into(),
+            id: volume.id,
+        };
+        (self.format >= FORMAT_WITH_DAMAGE && matters && is_new)
+            .then_some(Command::Salvage(named, SalvageCommand::Damaged(offset)))
+    }
+
+    pub(crate) fn record_damage(&mut self, name: &str, offset: u64) -> Result<(), Refused> {
+        let damaged = &mut Arc::make_mut(&mut self.volume_mut(name)?.salvage).damaged;
+        if damaged.len() < DAMAGED_MAX {
+            damaged.insert(offset);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn create_unfinished(&mut self, create: &Command) -> Result<Applied, Refused> {
+        let Command::CreateVolume { name, .. } = create.unbound() else {
+            return Err(Refused::Invalid("the command creates no volume".into()));
+        };
+        let applied = self.apply_uncounted(create)?;
+        Arc::make_mut(&mut self.volume_mut(name)?.salvage).unfinished = true;
+        Ok(applied)
+    }
+
+    /// Refuses a volume that an import or a restore has not finished.
+    pub fn check_filled(&self, name: &str) -> Result<(), Refused> {
+        match self
+            .volumes
+            .get(name)
+            .is_some_and(|volume| volume.salvage.unfinished)
+        {
+            true => Err(Refused::Conflict(format!(
+                "volume {name} is {}",
+                why_unfinished(name)
+            ))),
+            false => Ok(()),
+        }
+    }
+}
+
+/// What to say of an unfinished volume.
+pub fn why_unfinished(name: &str) -> String {
+    format!(
+        "unfinished: its import or restore is still running, or was killed. In that case run `unibody volume delete {name}`, and start again"
+    )
+}
