@@ -134,6 +134,11 @@ impl Model {
         Ok(())
     }
 
+    /// The write that a sector has, just after that has succeeded.
+    pub(super) fn only(&self, at: u64) -> Tag {
+        self.0.range(..=at).next_back().unwrap().1.may[0]
+    }
+
     /// The model of a copy in which each sector is of some moment since `time`.
     pub(super) fn since(&self, time: Tag) -> Self {
         let mut copy = self.clone();

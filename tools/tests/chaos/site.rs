@@ -86,7 +86,7 @@ pub(super) struct Site {
     pub(super) shape: Shape,
     pub(super) nodes: Vec<Node>,
     pub(super) disks: Vec<Disk>,
-    is_encrypted: bool,
+    pub(super) is_encrypted: bool,
     place: Place,
     names: Cell<usize>,
     begun: Instant,
@@ -187,6 +187,11 @@ impl Site {
 
     /// Runs a command on the first of them, without a line in the log.
     pub(super) fn run(&self, line: &str) -> Outcome<String> {
+        self.run_with(line, 0)
+    }
+
+    /// Unless it is refused, the command has to exit with `code`.
+    fn run_with(&self, line: &str, code: i32) -> Outcome<String> {
         let home = self.path(self.servers().first().map_or("none", String::as_str));
         let mut command = self.command(line);
         match self.shape.is_alone {
@@ -202,7 +207,7 @@ impl Site {
         let end = Owned::new(command.spawn().unwrap()).wait(TIMEOUT);
         let [out, errors] = files.map(|path| fs::read_to_string(path).unwrap());
         match end.and_then(|status| status.code()) {
-            Some(0) => Ok(out),
+            Some(found) if found == code => Ok(out),
             Some(2) => Err(words(if errors.is_empty() { &out } else { &errors }).join(" ")),
             // A check has found damage, or the command has crashed or hangs.
             _ => panic!("`{line}` has ended with {end:?}: {out}{errors}"),
@@ -211,8 +216,13 @@ impl Site {
 
     /// Runs a command that may be refused. After an error it may still have taken effect.
     pub(super) fn ask(&self, line: &str) -> Outcome<Value> {
+        self.ask_with(line, 0)
+    }
+
+    /// The same for one that has to exit with `code`.
+    pub(super) fn ask_with(&self, line: &str, code: i32) -> Outcome<Value> {
         self.note(format!("    {line}"));
-        let out = self.run(&format!("{line} --json"));
+        let out = self.run_with(&format!("{line} --json"), code);
         let out = out.inspect_err(|error| self.note(format!("      {error}")))?;
         Ok(serde_json::from_str(&out)
             .unwrap_or_else(|error| panic!("`{line}` has printed no JSON ({error}): {out}")))

@@ -1,5 +1,6 @@
 //! What the operator draws from.
 
+mod backups;
 mod disks;
 mod nodes;
 mod recoveries;
@@ -57,6 +58,10 @@ pub(super) const STEPS: &[Step] = steps! {
     volumes::verify, Healthy, any;
     volumes::go_cold, Healthy, any;
     volumes::fill_disks, Healthy, any;
+    backups::replace, Healthy, cluster;
+    backups::rot_one_copy, Healthy, any;
+    backups::lose_block, Healthy, any;
+    backups::second_site, Healthy, cluster;
     disks::fail_disk, Healthy, any;
     disks::fail_two_disks, Healthy, any;
     disks::break_disk, Healthy, any;

@@ -15,7 +15,7 @@ use crate::chaos::world::{Saved, World, named, text};
 /// Each code, and the failure domains that it needs.
 const CODES: [(&str, usize); 3] = [("2+1", 3), ("4+1", 5), ("4+2", 6)];
 
-fn any_volume(w: &mut World) -> Outcome<String> {
+pub(super) fn any_volume(w: &mut World) -> Outcome<String> {
     if w.volumes.is_empty() {
         create(w)?;
     }
@@ -74,7 +74,7 @@ fn class(w: &mut World, domains: usize) -> &'static str {
     w.pick(&classes)
 }
 
-fn mirrored(w: &mut World) -> String {
+pub(super) fn mirrored(w: &mut World) -> String {
     let copies = w.pick(&[2, 2, 3]).min(w.site.shape.domains());
     format!("--code off --mirror {copies} --class any")
 }
@@ -93,11 +93,11 @@ fn coded(w: &mut World) -> String {
     )
 }
 
-fn any_layout(w: &mut World) -> String {
+pub(super) fn any_layout(w: &mut World) -> String {
     if w.random.one_in(2) { mirrored(w) } else { coded(w) }
 }
 
-fn create_empty(w: &mut World, size: u64, layout: &str) -> Outcome<String> {
+pub(super) fn create_empty(w: &mut World, size: u64, layout: &str) -> Outcome<String> {
     let name = w.site.name("v");
     w.site
         .ask(&format!("volume create {name} --size {}M {layout}", size / MIB))?;
