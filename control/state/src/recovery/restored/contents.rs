@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::code::Scheme;
+use unibody_dataplane::code::{Scheme, is_column};
 use unibody_dataplane::ids::{ChunkKey, Generation, LayerId, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::stamp::Stamp;
 use unibody_dataplane::store::Store;
 
 use super::{Found, Report, RestoredCommand};
-use crate::{Command, Disk, FORMAT_WITH_STAMPS, State, Volume};
+use crate::{Command, Disk, FORMAT_WITH_STAMPS, Replica, ReplicaState, State, Volume};
 
 /// What a disk had recorded about volumes and replicas at one moment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -20,6 +20,8 @@ pub struct DiskContents {
     pub seals: BTreeMap<VolumeId, Generation>,
     /// For each volume, the generation of the last owner whose writes the disk had when it was opened.
     pub writers: BTreeMap<VolumeId, u32>,
+    /// For each volume, the chunks whose replicas had records when the disk was opened.
+    pub written: BTreeMap<VolumeId, Vec<u32>>,
     /// The stamps of volumes.
     pub stamps: BTreeMap<VolumeId, Stamp>,
     /// For each replica, the last configuration in which the control state had it in sync. Sorted by key.
@@ -35,6 +37,8 @@ pub struct DiskContents {
 struct Listed {
     seals: Vec<(u32, u32)>,
     writers: Vec<(u32, u32)>,
+    #[serde(default)]
+    written: Vec<(u32, Vec<u32>)>,
     stamps: Vec<(u32, Stamp)>,
     replicas: Vec<([u32; 4], Option<u32>)>,
     guarded: Vec<(u32, Vec<(u32, u32)>)>,
@@ -49,6 +53,11 @@ impl From<DiskContents> for Listed {
                 .writers
                 .into_iter()
                 .map(|(id, writer)| (id.0, writer))
+                .collect(),
+            written: all
+                .written
+                .into_iter()
+                .map(|(id, chunks)| (id.0, chunks))
                 .collect(),
             stamps: all.stamps.into_iter().map(|(id, stamp)| (id.0, stamp)).collect(),
             replicas: all
@@ -86,6 +95,11 @@ impl From<Listed> for DiskContents {
                 .into_iter()
                 .map(|(id, writer)| (VolumeId(id), writer))
                 .collect(),
+            written: all
+                .written
+                .into_iter()
+                .map(|(id, chunks)| (VolumeId(id), chunks))
+                .collect(),
             stamps: all
                 .stamps
                 .into_iter()
@@ -119,6 +133,9 @@ impl DiskContents {
         for (key, generation) in store.last_writers() {
             let last = contents.writers.entry(key.volume).or_default();
             *last = generation.max(*last);
+            if generation > 0 && !is_column(key.layer) {
+                contents.written.entry(key.volume).or_default().push(key.chunk);
+            }
         }
         for (key, config) in store.guarded() {
             contents
@@ -173,6 +190,30 @@ impl DiskContents {
             .map(|(chunk, _)| *chunk)
     }
 
+    /// Whether the disk has data of a chunk that was never used according to this record. An owner writes only after the boots of
+    /// all replicas are recorded. Until then it creates a missing replica empty, and compares none.
+    fn has_unrecorded_data(&self, volume: &Volume) -> bool {
+        let is_unused = |slots: &[Replica]| {
+            let in_sync = || slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
+            // A chunk that has lost its content starts anew, and may keep what a stale replica had.
+            in_sync().any(|slot| slot.boot == 0) && in_sync().all(|slot| !slot.lost && !slot.begun)
+        };
+        let is_in_sync = |chunk: u32, slots: &[Replica]| {
+            let held = self.replicas_of(volume);
+            let at = held.binary_search_by_key(&chunk, |(held, _)| held.key.chunk);
+            let is_it = |slot: &Replica| at.is_ok_and(|at| held[at].0.incarnation == slot.incarnation);
+            slots
+                .iter()
+                .any(|slot| slot.state == ReplicaState::InSync && is_it(slot))
+        };
+        let mut written = self.written.get(&VolumeId(volume.id)).into_iter().flatten();
+        volume.chunks.lists().any(|(slots, _)| is_unused(slots))
+            && written.any(|&chunk| {
+                let slots = volume.chunks.get(chunk as usize).unwrap_or_default();
+                is_unused(slots) && is_in_sync(chunk, slots)
+            })
+    }
+
     /// Whether the disk knows more of a volume than this record, which is not held back yet. Every owner and configuration is
     /// durable in the state before it reaches a disk.
     pub fn is_ahead(&self, volume: &Volume) -> bool {
@@ -185,6 +226,7 @@ impl DiskContents {
         };
         volume.held.is_none()
             && (has_later
+                || self.has_unrecorded_data(volume)
                 || self.seal(volume) > volume.generation
                 || self.last(volume) > Some((volume.generation, volume.config)))
     }

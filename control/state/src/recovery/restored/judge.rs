@@ -18,7 +18,8 @@ use unibody_dataplane::stamp::Stamp;
 use super::adopt::{FoundReplica, by_chunk};
 use super::{Found, Held, Mismatch, Report};
 use crate::recovery::stamps::{MIB, Shape};
-use crate::{Disk, Keep, Replica, ReplicaState, State, Volume};
+use crate::storage::old_copies::OldCopy;
+use crate::{Disk, FORMAT_WITH_ANCESTRY, Keep, Replica, ReplicaState, State, Volume};
 
 /// Most versions that are tried both with and without clones. Each try may match by chance, once in 2^31.
 const OPEN_VERSIONS_MAX: usize = 4;
@@ -151,6 +152,33 @@ impl Evidence {
         });
     }
 
+    /// Keeps the old copies that slots had left on other disks, where these still have them and the chunk lacks a replica.
+    fn keep_old_copies(&self, backup: &Volume, volume: &mut Volume) {
+        let left = |chunk: u32| {
+            let is_there = move |old: &OldCopy| {
+                let mut found = self.by_chunk.get(&chunk).into_iter().flatten();
+                found.any(|found| (found.disk, found.incarnation) == (old.disk, old.incarnation))
+            };
+            let slots = backup.chunks[chunk as usize].iter();
+            slots.filter_map(|slot| slot.old).filter(is_there)
+        };
+        let chunks = (0..backup.chunks.len() as u32).filter(|&chunk| left(chunk).next().is_some());
+        volume.chunks.change(chunks, |chunk, slots| {
+            for old in left(chunk) {
+                let is_on_it = |slot: &Replica| {
+                    slot.disk == old.disk || slot.old.is_some_and(|own| own.disk == old.disk)
+                };
+                let is_heir = |slot: &&mut Replica| slot.state != ReplicaState::InSync && slot.old.is_none();
+                if !slots.iter().any(is_on_it)
+                    && let Some(heir) = slots.iter_mut().find(is_heir)
+                {
+                    // A resync may have begun on it since the backup.
+                    heir.old = Some(OldCopy { begun: true, ..old });
+                }
+            }
+        });
+    }
+
     /// Whether each chunk has a replica that is known to be current. A chunk without any usable one is marked as lost.
     fn check_chunks(&self, volume: &mut Volume, held: &Held) -> bool {
         let (mut has_all, mut missing) = (true, Vec::new());
@@ -250,7 +278,11 @@ impl State {
             volume.config.max(newest.config) + if found.len() < self.disks.len() { LEAP } else { 0 };
         volume.config += 1;
         volume.end_generation();
+        let keeps_copies = self.format >= FORMAT_WITH_ANCESTRY;
         if [held.stamp, backup.stamp] == [*newest; 2] {
+            if keeps_copies {
+                evidence.keep_old_copies(backup, &mut volume);
+            }
             // Only owners have come and gone.
             volume.columns = backup.columns.clone();
             return Some(Verdict {
@@ -308,6 +340,10 @@ impl State {
             mismatch = mismatch
                 .or((!has_chunks).then_some(Mismatch::Replicas))
                 .or((!has_groups).then_some(Mismatch::Columns));
+        }
+        // A copy still has the records of branches that were forgotten since.
+        if keeps_copies && volume.past.branches == backup.past.branches {
+            evidence.keep_old_copies(backup, &mut volume);
         }
         mismatch.take_if(|_| planted::on(Bug::MismatchIgnored));
         volume.renew_stamp();

@@ -1,6 +1,7 @@
 //! A backup of the state meets the disks of a later one.
 
-use unibody_dataplane::ids::{DiskUuid, Generation};
+use unibody_dataplane::config::Change;
+use unibody_dataplane::ids::{BootId, DiskUuid, Generation, PowerId};
 
 use super::*;
 use crate::fixtures::{DISK, Fixture, add_disk, create_vm, create_volume, named, task_order};
@@ -271,6 +272,94 @@ fn a_replica_that_has_missed_a_stamp_is_never_the_source() {
     state.apply_all([Command::Restored(RestoredCommand::Accept(named(&state, "m"), 9))]);
     let (replica, is_in_sync) = state.volumes["m"].replica(0, Disk(a)).unwrap();
     assert_eq!((replica.incarnation, is_in_sync), (1, true));
+}
+
+/// A volume `m` on the first two of three disks, which has an owner.
+fn mirrored() -> (Fixture, [DiskUuid; 3]) {
+    let (mut fixture, [a, b, c]) = (Fixture::new(), [1, 2, 3].map(DiskUuid));
+    fixture.state.apply_all([
+        add_disk(b, NodeId::LOCAL, "b"),
+        add_disk(c, NodeId::LOCAL, "c"),
+        create_volume("m", vec![vec![a, b]]),
+    ]);
+    fixture.attach("m");
+    (fixture, [a, b, c])
+}
+
+/// Records the boots of the replicas, as the owner does before the first write.
+fn use_chunk(state: &mut State, disks: [DiskUuid; 2]) {
+    for disk in disks {
+        let (chunks, boot, power) = (vec![0], BootId(5), PowerId(5));
+        state.owner_proposes(
+            "m",
+            Change::MarkInSync {
+                disk,
+                chunks,
+                boot,
+                power,
+            },
+        );
+    }
+}
+
+#[test]
+fn a_backup_from_before_the_first_use_of_a_chunk_does_not_create_a_missing_replica_empty() {
+    let (mut fixture, [a, b, c]) = mirrored();
+    let backup = fixture.state.clone();
+    use_chunk(&mut fixture.state, [a, b]);
+    // That has changed no seal, stamp or standing.
+    let mut disks = [a, b, c].map(|disk| contents(&backup, disk));
+    assert_eq!(meet(backup.clone(), &disks), backup);
+    disks[0]
+        .1
+        .written
+        .insert(VolumeId(backup.volumes["m"].id), vec![0]);
+    disks[1].1.replicas.clear();
+    assert!(!disks[0].1.is_ahead(&fixture.state.volumes["m"]));
+    let state = meet(backup, &disks);
+    let slots = state.volumes["m"].chunks[0].iter();
+    assert_eq!(
+        Vec::from_iter(slots.map(|slot| (slot.disk.0, slot.state))),
+        [(a, ReplicaState::InSync), (b, ReplicaState::Stale)]
+    );
+    assert!(!state.is_held("m") && !disks[0].1.is_ahead(&state.volumes["m"]));
+}
+
+#[test]
+fn an_old_copy_on_a_third_disk_is_kept() {
+    for is_stamped in [false, true] {
+        let (mut fixture, [a, b, c]) = mirrored();
+        use_chunk(&mut fixture.state, [a, b]);
+        fixture.state.miss_write("m", a, vec![0], false);
+        let left = contents(&fixture.state, a).1.replicas;
+        let Volume {
+            id,
+            generation,
+            config,
+            ..
+        } = *fixture.state.volumes["m"];
+        fixture.state.apply_all([Command::Move {
+            name: "m".into(),
+            generation,
+            config,
+            from: a,
+            to: vec![(0, c)],
+        }]);
+        let backup = fixture.state.clone();
+        fixture.attach("m");
+        if is_stamped {
+            fixture.take("m", "s").unwrap();
+        }
+        let mut disks = [a, b, c].map(|disk| contents(&fixture.state, disk));
+        let kept = |disks: &[_]| meet(backup.clone(), disks).volumes["m"].old_copy(0, Disk(a));
+        assert_eq!(kept(&disks), None, "the disk does not have it");
+        disks[0].1.replicas.clone_from(&left);
+        let copy = left
+            .iter()
+            .map(|(copy, _)| *copy)
+            .find(|copy| copy.key.volume.0 == id);
+        assert!(copy.is_some() && kept(&disks) == copy);
+    }
 }
 
 #[test]
