@@ -4,7 +4,9 @@
 //! * `name`: what follows `spdk:`. `machine`: what a PCI device needs of the machine.
 //! * `queue`: the interface of a device. `real` implements it with SPDK (`shim.c`), `double` on a file, for tests.
 //! * `disk`: the data plane's `Disk` and `BlockIo` on a queue. `durable`: which bdevs keep what was flushed.
+//! * `claims`: keeps other users from the files beneath bdevs.
 
+pub mod claims;
 pub mod disk;
 pub mod double;
 pub mod durable;

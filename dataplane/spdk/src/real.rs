@@ -190,8 +190,9 @@ impl Environment {
                 }
                 std::thread::sleep(CLOSING / 100);
             }
+            let claims = crate::claims::claim(&json)?;
             HAS_WORKED.get_or_init(|| {
-                std::mem::forget(file);
+                std::mem::forget((file, claims));
                 let (answer, result) = mpsc::channel();
                 let text = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
                 ENABLES_FLUSH.get_or_init(|| durable::enables_flush(text));
