@@ -74,6 +74,7 @@ impl Owner {
             boot: BootId(boot),
             power: PowerId(1),
             stable: Default::default(),
+            ages: Vec::new(),
             chunks,
         }))
     }

@@ -392,6 +392,21 @@ pub struct Sealed {
     pub stable: Version,
     /// The replicas of the volume that it holds.
     pub chunks: Vec<Held>,
+    /// The ages of those that have not changed since the disk was opened. No link carries them.
+    pub ages: Vec<Age>,
+}
+
+/// How far a replica had come when its disk was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Age {
+    /// The replica.
+    pub chunk: ChunkRef,
+    /// As in [`Held`].
+    pub doubtful: u64,
+    /// The highest version of its records.
+    pub newest: Version,
+    /// The highest version of a record with data in a region that is not doubtful, and that region. It was durable on all in-sync replicas.
+    pub settled: (Version, u8),
 }
 
 /// A replica that a sealed disk has.

@@ -231,6 +231,7 @@ fn a_long_answer_to_a_seal_arrives_complete() {
         boot: BootId(1),
         power: PowerId(1),
         stable: Default::default(),
+        ages: Vec::new(),
         chunks: Vec::new(),
     };
     for n in 0..100_000 {

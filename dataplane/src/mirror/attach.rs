@@ -19,6 +19,8 @@
 //!   other replica has these writes, the volume fails, unless a loss of power was reported at attach. The
 //!   same holds for a disk that lost its power before the attach while other disks did not.
 
+mod older;
+
 use crate::config::{Slot, SlotState};
 use crate::ids::BootId;
 use crate::planted::{self, Bug};
@@ -39,7 +41,7 @@ impl Mirror {
         if !sealed && !self.has_waited_for_replicas() && !planted::on(Bug::SkipSeal) {
             return;
         }
-        if self.start_unusual() {
+        if self.drop_older_disks() || self.start_unusual() {
             // Process the unusual chunks first.
             self.agenda.changed = true;
             return;

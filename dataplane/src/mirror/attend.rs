@@ -166,9 +166,12 @@ impl Mirror {
                 _ => break,
             }
         }
-        if self.phase == Phase::Attaching && self.has_waited_for_replicas() {
-            self.decide_now();
-            self.agenda.changed = true;
+        if self.phase == Phase::Attaching {
+            self.await_seals();
+            if self.has_waited_for_replicas() {
+                self.decide_now();
+                self.agenda.changed = true;
+            }
         }
     }
 

@@ -1,5 +1,8 @@
 //! Once all digests of a region have arrived, plans the content of each extent (`plan`) and starts the changes.
 
+mod removed;
+
+pub(super) use self::removed::Survey;
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 use crate::replica::Request;
@@ -13,6 +16,10 @@ use super::{Effect, Mirror};
 impl Mirror {
     pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
+        if self.survey_beneath(t, out) {
+            return;
+        }
+        self.defer_removed(t);
         self.defer_leftovers(t);
         let has_torn_copies = self.may_have_torn_copies(c);
         let task = &mut self.tasks[t];

@@ -10,7 +10,7 @@ use super::chunk::Slot;
 use super::limits::FULL;
 use super::set::ChunkSet;
 use crate::ids::{BootId, DiskUuid, PowerId, Version};
-use crate::replica::Held;
+use crate::replica::{Age, Held};
 
 /// A flush is late after this many times [`Limits::silent_ms`](super::Limits::silent_ms), since flushing a
 /// large cache takes long while reads go on. The same holds for requests that may have to wait for flushes.
@@ -240,6 +240,8 @@ pub(super) struct Found {
     pub(super) held: ChunkSet,
     /// Replicas with doubtful regions or missing records, by chunk.
     pub(super) marked: Vec<Held>,
+    /// The ages of the replicas, until the attach has compared them.
+    pub(super) ages: Vec<Age>,
     /// The `seq` at the time of the seal.
     seq: u64,
 }

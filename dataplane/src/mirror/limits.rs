@@ -24,6 +24,8 @@ pub struct Limits {
     pub silent_ms: u64,
     /// How long an attach waits for missing replicas that are not indispensable.
     pub attach_wait_ms: u64,
+    /// It waits at least this long for those whose disk can be reached. [`Mirror::hurry`] does not shorten that.
+    pub seal_wait_ms: u64,
     /// How long acknowledged writes may stay unflushed.
     pub unstable_ms: u64,
     /// How many acknowledged bytes may stay unflushed.
@@ -59,6 +61,7 @@ impl Default for Limits {
             io_timeout_ms: 120_000,
             silent_ms: 3_000,
             attach_wait_ms: 2_000,
+            seal_wait_ms: 2_000,
             unstable_ms: 1_000,
             unstable_bytes: 64 << 20,
             scrub_ms: 0,

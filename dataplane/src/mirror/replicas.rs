@@ -77,6 +77,9 @@ impl Mirror {
         }
         if !again {
             found.sort();
+            if self.reported_loss.is_none() {
+                found.ages.clone_from(&sealed.ages);
+            }
             self.disks[usize::from(d)].found = found;
         }
         let mut from = 0;

@@ -173,8 +173,9 @@ pub(super) struct Task {
     pub(super) has_zeros: bool,
     /// The records to remove at the end, by extent and epoch.
     pub(super) removals: Vec<(u8, Version)>,
-    /// Epoch, slot and extent of the records that only an old copy has, newest first.
+    /// Epoch, slot and extent of the records that only an old copy has, or that were removed elsewhere, newest first.
     pub(super) leftovers: Vec<(Version, u8, u8)>,
+    pub(super) survey: super::compare::Survey,
     /// A record stays with a bad block, as when a crash has interrupted its removal.
     pub(super) is_flawed: bool,
     /// The region needs another visit, and that has to verify it.

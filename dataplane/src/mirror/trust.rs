@@ -129,6 +129,19 @@ impl Mirror {
         self.now.saturating_sub(self.started) >= self.limits.attach_wait_ms
     }
 
+    /// Extends a hurried wait to the next tick while a disk is being sealed. Dropping its healthy replicas would leave their chunks
+    /// one fault away from a loss.
+    pub(super) fn await_seals(&mut self) {
+        let waited = self.now.saturating_sub(self.started);
+        let is_sealing = self
+            .disks
+            .iter()
+            .any(|disk| disk.counted > 0 && disk.up && !disk.sealed);
+        if is_sealing && waited < self.limits.seal_wait_ms {
+            self.limits.attach_wait_ms = self.limits.attach_wait_ms.max(waited + 1);
+        }
+    }
+
     /// Trusts the `chosen` subset of the returned replicas (`back`), for a chunk that has no trusted replica.
     pub(super) fn choose(&mut self, c: u32, chosen: u8, back: u8, power_lost: bool, out: &mut Vec<Effect>) {
         let served = self.chunks[c as usize].served;

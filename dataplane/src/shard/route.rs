@@ -439,6 +439,7 @@ fn null_reply(up: &DiskUp, request: &Request) -> Reply {
             boot: up.boot,
             power: up.power,
             stable: Default::default(),
+            ages: Vec::new(),
             chunks: Vec::new(),
         })),
         Request::Read { .. } => Reply::Read {

@@ -75,6 +75,8 @@ pub(super) struct Loaded {
     pub(super) carried: VecDeque<CarriedBlock>,
     /// A block of the log is damaged, in one copy or both.
     pub(super) is_log_damaged: bool,
+    /// A block of the log is damaged in both copies.
+    pub(super) is_log_cut: bool,
     /// The journal has lost blocks that were flushed.
     pub(super) is_journal_cut: bool,
     /// The block behind the replayed ones is unreadable, or a damaged one with the next sequence.
@@ -131,6 +133,7 @@ pub(super) fn load_checkpoint(io: &mut dyn BlockIo, findings: &mut Findings) -> 
             journaled: Default::default(),
             carried: VecDeque::new(),
             is_log_damaged: false,
+            is_log_cut: false,
             is_journal_cut: false,
             is_end_damaged: false,
             windows: header.windows.into_iter().collect(),

@@ -116,15 +116,15 @@ pub enum OpenError {
     /// Neither checkpoint is intact.
     #[error("neither checkpoint of the disk is intact: replace or format it and let its replicas be rebuilt")]
     Checkpoints,
-    /// The disk was replaced by an older copy. Nothing was written.
+    /// The disk was replaced by an older copy, or damage has taken changes that were flushed. Nothing was written.
     #[error(
-        "the disk is an older copy of itself: it is at journal block {}, and block {} had been written to it; nothing on it was changed",
+        "the disk is an older copy of itself, or damage has set it back: it is at journal block {}, and block {} had been written to it; nothing on it was changed",
         .found.journal, .recorded.journal
     )]
     Older {
         /// The disk's current position.
         found: Position,
-        /// The later position that was recorded.
+        /// A later position that it is known to have reached.
         recorded: Position,
     },
     /// The boot id was already used for this disk.
@@ -232,17 +232,14 @@ impl Store {
             return Err(OpenError::BootReused);
         }
         let found = loaded.position();
-        let older = OpenError::Older {
-            found,
-            recorded: options.recorded,
-        };
         let age = age(&loaded);
         match age {
-            Age::Current | Age::Accepted => {}
+            Age::Current => {}
+            Age::Accepted if !loaded.has_rotten_end(options.recorded) => {}
             _ if planted::on(Bug::OldCopyOpened) => {}
-            Age::Older if planted::on(Bug::OldCopyCreeps) => {}
-            Age::Older => return Err(older),
-            Age::Damaged => {
+            Age::Older(_) if planted::on(Bug::OldCopyCreeps) => {}
+            Age::Older(recorded) => return Err(OpenError::Older { found, recorded }),
+            Age::Accepted | Age::Damaged => {
                 findings.push(Finding::Behind {
                     found,
                     recorded: options.recorded,
@@ -405,8 +402,10 @@ impl Store {
                 .flatten()
                 .for_each(|slot| scanned.slots.mark(slot));
         }
-        if age == Age::Older && planted::on(Bug::OldCopyCreeps) {
-            return Err(older);
+        if let Age::Older(recorded) = age
+            && planted::on(Bug::OldCopyCreeps)
+        {
+            return Err(OpenError::Older { found, recorded });
         }
         // One after the other, since a loss of power may tear the one that is being written.
         let write_superblock = |io: &mut dyn BlockIo, loaded: &Loaded, offset| {

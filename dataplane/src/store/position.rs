@@ -1,10 +1,10 @@
 //! A disk's position in its history, used on open to detect that the disk was rolled back.
 //!
 //! Both numbers of a [`Position`] only grow, across all boots. A position that was recorded elsewhere while the disk
-//! was in service is a lower bound: a disk below it has lost durable changes. Such a disk is *older* if it is intact
-//! but from an earlier time, because it was replaced by a copy or restored from a snapshot. An older disk is never
-//! written, since each boot advances the position, and a few attempts would bring it up to the recorded one. Any other
-//! disk below the recorded position is damaged: it is opened, and its chunks are suspect.
+//! was in service is a lower bound. A disk is *older* if it has lost durable changes: it was replaced by a copy or restored from a
+//! snapshot, or damage has cut its journal or log. Either way it has old blocks with valid checksums. An older disk is never
+//! written, since each boot advances the position, and a few attempts would bring it up to the recorded one. A disk that has
+//! only lost its newest checkpoint is opened, and its chunks are suspect.
 
 use super::Store;
 use super::background::CLEAN_AFTER_MS;
@@ -49,9 +49,9 @@ pub(super) enum Age {
     Current,
     /// Behind, but an operator has accepted the disk as it is.
     Accepted,
-    /// Behind, because the disk is an intact older copy.
-    Older,
-    /// Behind, because durable changes were lost.
+    /// It has lost durable changes, and had come at least to this position.
+    Older(Position),
+    /// Behind, because its newest checkpoint is damaged. The journal has all changes.
     Damaged,
 }
 
@@ -66,20 +66,27 @@ impl Loaded {
 
     pub(super) fn age(&self, recorded: Position, accepted: Option<Position>) -> Age {
         let found = self.position();
-        if found >= recorded {
+        let is_cut = self.is_journal_cut || self.is_log_cut;
+        // A disk without any record is only inspected: nobody could accept it.
+        if found >= recorded && (!is_cut || recorded == Position::default()) {
             Age::Current
         } else if accepted == Some(found) {
             // This also applies if the previous attempt to open the disk was interrupted while writing.
             Age::Accepted
-        } else if !self.rot
-            && self.both_headers
-            // Within one checkpoint, a single missing block has rotted if its remains are there.
-            && found.journal + u64::from(found.checkpoint == recorded.checkpoint && self.is_end_damaged) < recorded.journal
-        {
-            Age::Older
+        } else if is_cut || found.journal < recorded.journal {
+            // What is cut off may be later than the record.
+            let journal = found.journal + 1;
+            Age::Older(recorded.max(Position { journal, ..found }))
         } else {
             Age::Damaged
         }
+    }
+
+    /// Whether the last flushed block of the journal has rotted: only that is missing, and its remains are there.
+    pub(super) fn has_rotten_end(&self, recorded: Position) -> bool {
+        let found = self.position();
+        self.is_end_damaged
+            && (found.checkpoint, found.journal + 1) == (recorded.checkpoint, recorded.journal)
     }
 }
 

@@ -156,6 +156,7 @@ fn replay_log(
                 let is_lost = !loaded.apply_log(&written, sequence, block);
                 findings.push(Finding::Log { sequence, is_lost });
                 (loaded.is_log_damaged, loaded.rot) = (true, loaded.rot || is_lost);
+                loaded.is_log_cut |= is_lost;
             }
             sequence += 1;
         }

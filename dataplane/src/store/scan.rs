@@ -16,7 +16,7 @@ use super::slots::{Slots, WINDOW};
 use super::tables::{ABSENT, Chunk, EMPTY, Tables};
 use crate::checksum::Crc;
 use crate::disk::{BlockIo, IoError};
-use crate::ids::{BLOCK, Version};
+use crate::ids::{BLOCK, EXTENTS_PER_REGION, Version};
 use crate::memory::Arena;
 use crate::planted::{self, Bug};
 
@@ -133,7 +133,11 @@ pub(super) fn scan(
                 continue;
             };
             let chunk = &mut s.tables.chunks[place as usize];
-            chunk.last_writer = chunk.last_writer.max(record.image.version.generation().0);
+            let (version, region) = (record.image.version, record.extent / EXTENTS_PER_REGION as u16);
+            chunk.newest_found = chunk.newest_found.max(version);
+            if record.image.valid != 0 && (chunk.entry.dirty | chunk.entry.in_doubt) >> region & 1 == 0 {
+                chunk.settled_found = chunk.settled_found.max((version, region as u8));
+            }
             if record.epoch != Version::ZERO {
                 let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
                 if record.image.valid | record.image.lost == 0 {

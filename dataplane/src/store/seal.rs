@@ -10,7 +10,7 @@ use super::entries::{ENTRY_MAX, Entry};
 use super::ops::Step;
 use super::{Effect, Store};
 use crate::ids::{Generation, Version, VolumeId};
-use crate::replica::{Held, Reply, Request, Sealed, Status};
+use crate::replica::{Age, Held, Reply, Request, Sealed, Status};
 use crate::stamp::Stamp;
 
 impl Store {
@@ -70,21 +70,31 @@ impl Store {
             boot: self.boot,
             power: self.power,
             stable: place.map_or(Version::ZERO, |v| self.tables.volumes[v as usize].stable),
+            ages: Vec::new(),
             chunks: Vec::new(),
         };
         let config = Some(Stamp::unpack(self.ops[i].header.stable).config).filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
             let recent = self.name_recent(place);
-            let entry = &mut self.tables.chunks[place as usize].entry;
+            let chunk = &mut self.tables.chunks[place as usize];
+            let entry = &mut chunk.entry;
             // A guard is ahead of the owner only after the control state was restored. No clone would ever pass it.
             // A clone that knows the configuration of the stamp knows all columns.
             entry.guard = entry.guard.min(config.unwrap_or(u32::MAX));
             if entry.state == ChunkState::Live && !crate::code::is_column(entry.chunk.key.layer) {
+                let doubtful = entry.dirty | entry.in_doubt | recent;
                 sealed.chunks.push(Held {
                     chunk: entry.chunk,
-                    doubtful: entry.dirty | entry.in_doubt | recent,
+                    doubtful,
                     suspect: entry.suspect != 0,
                 });
+                let settled = Some(chunk.settled_found).filter(|(_, region)| doubtful >> region & 1 == 0);
+                sealed.ages.extend((chunk.writes == 0).then_some(Age {
+                    chunk: entry.chunk,
+                    doubtful,
+                    newest: chunk.newest_found,
+                    settled: settled.unwrap_or_default(),
+                }));
             }
         }
         self.end(i, Reply::Sealed(Box::new(sealed)), out);

@@ -83,7 +83,7 @@ impl Store {
         let chunks = self.tables.in_use().iter();
         chunks
             .filter(|chunk| chunk.entry.state == ChunkState::Live)
-            .map(|chunk| (chunk.entry.chunk.key, chunk.last_writer))
+            .map(|chunk| (chunk.entry.chunk.key, chunk.newest_found.generation().0))
     }
 
     /// The live replicas, each with its last known standing. That of a column is its guard: zero until it is built.

@@ -67,8 +67,10 @@ pub(super) struct Chunk {
     /// The newest version written since the chunk was last clean. It must be stable before the chunk is marked clean.
     /// Otherwise another replica could lack the write, and no owner would compare the two (decision 0010).
     pub(super) newest: Version,
-    /// The highest generation among the versions of its records, when the disk was opened.
-    pub(super) last_writer: u32,
+    /// The highest version of its records when the disk was opened.
+    pub(super) newest_found: Version,
+    /// The same for records with data in regions that were neither dirty nor in doubt, and the region.
+    pub(super) settled_found: (Version, u8),
     /// When the last write ended, as of the last tick.
     pub(super) written_ms: u64,
     /// The chunk waits for a flush before it is marked clean.

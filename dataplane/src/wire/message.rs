@@ -520,6 +520,7 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
                 boot: BootId(u128_at(meta, 16)),
                 power: PowerId(u128_at(meta, 32)),
                 stable: head.stable,
+                ages: Vec::new(),
                 chunks: meta[SEALED_HEAD..]
                     .chunks_exact(SEALED_CHUNK)
                     .map(chunk)

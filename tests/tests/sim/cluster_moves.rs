@@ -22,7 +22,10 @@ fn seeds() {
 
 #[test]
 fn regressions() {
-    CLUSTER.regressions(&[(654, "a hurried attach dropped the only replica without rot")]);
+    CLUSTER.regressions(&[
+        (654, "a hurried attach dropped the only replica without rot"),
+        (2_000_060, "the same with stamps"),
+    ]);
 }
 
 #[test]

@@ -223,6 +223,22 @@ fn an_older_copy_that_passes_for_its_disk_serves_no_old_data_beside_the_newer_re
     assert!((0..100).any(reads_old_data), "a longer interval should do harm");
 }
 
+/// The records of the positions are so rare that they might as well have gone back with the disk.
+#[test]
+fn an_older_copy_of_any_age_serves_no_old_data_beside_a_newer_replica_on_its_node() {
+    for_each_seed(0..100, |seed| {
+        let profile = Profile {
+            tells_ages: true,
+            ..Profile::recent_copies(seed, 60_000)
+        };
+        assert_eq!(
+            guarded(move || node::run(profile, false)).verdict,
+            Ok(()),
+            "seed {seed}"
+        );
+    });
+}
+
 /// `UNIBODY_CRASH=2,5,17,power` replays one crash. The values are the script, the seed, the crash point, and `kill` or `power`.
 #[test]
 fn a_crash_after_any_device_write_of_a_script_does_no_harm() {

@@ -1,6 +1,7 @@
 //! Runs the simulator of salvage.
 
 use unibody_tests::seeds::{Seeds, Simulator};
+use unibody_tests::sim::salvage::older;
 
 const SALVAGE: Simulator = Simulator {
     test: "salvage",
@@ -53,4 +54,19 @@ fn regressions() {
             "an interrupted resync had removed a record of zeros, and not yet the data beneath it",
         ),
     ]);
+}
+
+#[test]
+fn a_disk_that_went_back_with_the_directory_is_rebuilt_from_the_other() {
+    (0..4).for_each(older::a_disk_goes_back_with_the_directory);
+}
+
+#[test]
+fn a_record_that_returns_with_a_recent_copy_hides_no_write_after_a_snapshot() {
+    (0..4).for_each(|seed| older::a_removed_record_returns(seed, false));
+}
+
+#[test]
+fn a_record_that_returns_with_a_recent_copy_hides_no_write_after_a_code() {
+    (0..4).for_each(|seed| older::a_removed_record_returns(seed, true));
 }

@@ -302,3 +302,22 @@ fn a_new_owner_compares_bytes_only_above_what_any_disk_knows_as_stable() {
         assert_eq!(scene.stuck.len(), reads);
     }
 }
+
+/// Going on without it would make a healthy replica stale.
+#[test]
+fn a_hurried_attach_waits_as_long_as_any_for_a_disk_that_can_be_reached() {
+    for (is_up, expected) in [(false, [true, true]), (true, [false, true])] {
+        let scene = Scene::attached_anew(&[&[1, 2]], &[1, 2], Limits::default());
+        let (mut mirror, mut out) = (Mirror::new(scene.config.clone(), Limits::default()), Vec::new());
+        mirror.hurry();
+        if is_up {
+            mirror.disk_up(crate::ids::DiskUuid(2), true, &mut out);
+        }
+        mirror.attach(&mut out);
+        let has_waited = [1_000, 2_000].map(|now| {
+            mirror.tick(now, &mut out);
+            mirror.has_waited_for_replicas()
+        });
+        assert_eq!(has_waited, expected);
+    }
+}

@@ -331,6 +331,7 @@ impl Scene {
                     boot: BootId(BOOT.0 + self.power_losses[d] + self.openings[d]),
                     power: PowerId(6 + self.power_losses[d]),
                     stable: self.heard[d],
+                    ages: Vec::new(),
                     chunks: self.held_by(VolumeDisk(d as u16)),
                 };
                 self.mirror

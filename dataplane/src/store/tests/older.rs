@@ -58,7 +58,7 @@ fn an_older_copy_is_refused_however_often_it_is_tried() {
     assert!(opened.unwrap().1.damage.is_empty());
 }
 
-/// Losing the newest checkpoint or the end of the journal leaves an earlier state. That is damage, not an older copy.
+/// Losing the newest checkpoint leaves an earlier position, but the journal has every change.
 #[test]
 fn corruption_is_not_mistaken_for_an_older_copy() {
     let (image, newest) = images(3).pop().unwrap();
@@ -101,9 +101,47 @@ fn loss_of_the_last_flushed_journal_block_is_detected() {
     let (_, opened) = open(&image, &known(recorded, None));
     assert!(opened.unwrap().1.damage.is_empty());
     image[at + JOURNAL_HEADER] ^= 1;
-    for (recorded, missed) in [(Position::default(), false), (recorded, true)] {
-        let (_, opened) = open(&image, &known(recorded, None));
-        assert_eq!(opened.unwrap().1.damage.is_empty(), !missed);
+    let (_, opened) = open(&image, &known(Position::default(), None));
+    assert!(opened.unwrap().1.damage.is_empty());
+    assert!(refused_until_accepted(&image, recorded).1.suspect);
+}
+
+/// Checks that an image is refused and left unchanged, and opens it as the control state then allows.
+fn refused_until_accepted(image: &[u8], recorded: Position) -> (Store, OpenReport) {
+    let (disk, opened) = open(image, &known(recorded, None));
+    let Err(OpenError::Older {
+        found,
+        recorded: reached,
+    }) = opened
+    else {
+        panic!("it is not refused: {:?}", opened.map(|(_, report)| report));
+    };
+    assert!(found < reached && reached >= recorded && disk.writes == 0);
+    open(image, &known(reached, Some(found))).1.unwrap()
+}
+
+/// The lost blocks have the record of a write after a snapshot, and its link. So the block would read as the snapshot has it.
+#[test]
+fn a_disk_whose_journal_has_lost_flushed_blocks_is_refused() {
+    let (mut rig, _) = Rig::open(formatted(16 << 20, 1 << 20), 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    let mut positions = Vec::new();
+    for (block, version, above) in [(0, 1, 0), (0, 3, 2), (1, 4, 2)] {
+        let mut write = rig.stamped(0, span(chunk(0, 1), 0, block, 1), version);
+        if let Request::Write { epoch, .. } = &mut write {
+            *epoch = Version(above);
+        }
+        assert_eq!(rig.ask(header(1, 0), write), Reply::Done);
+        rig.ask(header(1, 0), Request::Flush);
+        positions.push(rig.store.position());
+    }
+    assert_eq!(positions[0].checkpoint, positions[2].checkpoint);
+    let at = rig.store.layout.journal_at(positions[0].journal) as usize;
+    rig.disk.live[at + JOURNAL_HEADER] ^= 1;
+    // The lost blocks may be later than the last record of the position.
+    for recorded in positions {
+        assert!(refused_until_accepted(&rig.disk.live, recorded).1.suspect);
     }
 }
 
@@ -187,18 +225,16 @@ fn an_accepted_copy_reports_its_replicas_as_not_in_sync() {
     }
 }
 
-/// A damaged copy is put into service, so it receives writes that the replaced disk lacks.
+/// Its damage must not let an older copy pass.
 #[test]
-fn a_damaged_copy_supersedes_all_others() {
+fn a_damaged_copy_is_refused_and_supersedes_all_others_once_it_is_accepted() {
     let images = images(5);
     let (mut copy, recorded) = (images[0].0.clone(), images[1].1);
     let layout = Layout::plan(0x1234_5678, 6 << 20, Some(64 << 10)).unwrap();
     // The copy was taken while this header was being written.
     let header = layout.checkpoints[1] as usize;
     copy[header..header + BLOCK].fill(0xff);
-    let (_, opened) = open(&copy, &known(recorded, None));
-    let (store, report) = opened.unwrap();
-    assert!(report.suspect);
+    let (store, _) = refused_until_accepted(&copy, recorded);
     let (newest, position) = &images[4];
     assert!(*position > recorded);
     let (_, opened) = open(newest, &known(store.position(), None));

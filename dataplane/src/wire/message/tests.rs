@@ -156,6 +156,7 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
                 boot: BootId(ids[1]),
                 power: PowerId(ids[2]),
                 stable: Version(ids[2] as u64),
+                ages: Vec::new(),
                 chunks,
             })
         )),
@@ -405,6 +406,7 @@ fn frames_match_the_golden_bytes() {
                 boot: BootId(2),
                 power: PowerId(3),
                 stable: Version::ZERO,
+                ages: Vec::new(),
                 chunks: vec![Held {
                     chunk,
                     doubtful: 0x8000_0000_0000_0001,

@@ -179,8 +179,8 @@ impl Cluster {
         let generation = config.generation.0;
         let size = config.size;
         let mut mirror = Mirror::new(config, limits);
-        // As after a restart in place. A run with rot relies on its other replicas, which the short wait may drop.
-        if self.moves.is_some() && self.seats[seat].guest && self.random.one_in(2) && self.victim.is_none() {
+        // As after a restart in place.
+        if self.moves.is_some() && self.seats[seat].guest && self.random.one_in(2) {
             mirror.hurry();
         }
         let up = BTreeSet::new();

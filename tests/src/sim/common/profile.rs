@@ -77,6 +77,8 @@ pub struct Profile {
     /// Time between two records of the disks' positions, milliseconds. Zero: each position is recorded at once, and only
     /// copies below it replace a disk.
     pub record_ms: u64,
+    /// Whether seals tell the ages of replicas, as local disks do. Links do not carry them.
+    pub tells_ages: bool,
     /// Number of guest operations in the phase with faults.
     pub ops: u64,
     /// Most guest operations in flight.
@@ -263,6 +265,7 @@ impl Profile {
             absent: 0,
             older: 0,
             record_ms: 0,
+            tells_ages: true,
             ops: r.range(100, 500),
             depth: r.pick(&[1, 4, 8, 16]),
             think: r.pick(&[10, 1000, 20_000]),
@@ -506,6 +509,7 @@ impl Profile {
             kill: 8_000,
             older: 1,
             record_ms,
+            tells_ages: false,
             scrub_ms: 0,
             compare_ms: 6 * 3_600_000,
             ..Profile::calm(seed)

@@ -172,10 +172,13 @@ impl World {
                 let uuid = self.nodes[node].uuid;
                 self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
             }
-            Err(OpenError::Older { found, .. }) if self.nodes[node].replaced => {
+            Err(OpenError::Older { found, recorded })
+                if self.nodes[node].replaced
+                    || self.profile.damage == Damage::Within && node == self.victim =>
+            {
                 note!(self, "disk {node} is an older copy");
                 self.count("older copy refused");
-                self.nodes[node].older = Some(found);
+                (self.nodes[node].older, self.nodes[node].position) = (Some(found), recorded);
                 Ok(())
             }
             Err(error) if blown => {

@@ -201,11 +201,16 @@ impl World {
     fn go_on_with(&mut self, state: State) -> Checked {
         note!(self, "restored {:x?}", state.volumes);
         self.count("state restored");
+        let newest = self.config();
         self.control = state;
         self.check_incarnations()?;
-        // A backup from before a chunk's first use knows no power cycle. The manual has the guest restarted, so it relies only on flushes.
+        // A backup from before a chunk's first use knows no power cycle, and nothing gives it away if the loss of power took all writes
+        // of that chunk. The manual has the guest restarted, so it relies only on flushes.
         let is_new = |slot: &Slot| slot.state == SlotState::InSync && slot.power == PowerId::default();
-        if self.power_was_lost && self.config().chunks.iter().flatten().any(is_new) {
+        let was_used = |(restored, newest): (&[Slot], &[Slot])| {
+            restored.iter().any(is_new) && !newest.iter().any(is_new)
+        };
+        if self.power_was_lost && self.config().chunks.iter().zip(&newest.chunks).any(was_used) {
             self.report_lost_writes("at a restore")?;
         }
         for node in 0..self.nodes.len() {

@@ -370,7 +370,10 @@ impl World {
                     note!(self, "io {node} {serial} {token:x?} {} {mishap:?}", brief_io(&io));
                     self.after(delay, Event::Done { node, boot, serial });
                 }
-                store::Effect::Reply { tag, reply } => {
+                store::Effect::Reply { tag, mut reply } => {
+                    if let (Reply::Sealed(sealed), false) = (&mut reply, self.profile.tells_ages) {
+                        sealed.ages.clear();
+                    }
                     let entry = &mut self.nodes[node];
                     let (owner, id) = entry
                         .tags

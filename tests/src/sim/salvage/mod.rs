@@ -6,6 +6,7 @@
 //! * No block fails that an untouched old copy or a stripe has. A snapshot that is not doubtful is exact.
 //! * Healing changes nothing of that, and ends with full redundancy.
 
+pub mod older;
 mod rig;
 
 use std::collections::BTreeMap;
@@ -65,6 +66,15 @@ fn first_blocks() -> impl Iterator<Item = u64> {
 }
 
 impl Story {
+    fn new(rig: Rig) -> Self {
+        Story {
+            rig,
+            views: BTreeMap::new(),
+            counter: 0,
+            is_coded: false,
+        }
+    }
+
     fn volume(&self) -> &Volume {
         &self.rig.state.volumes[NAME]
     }
@@ -345,7 +355,7 @@ impl Story {
             );
             self.rig.count(what);
         }
-        self.heal(&seen);
+        self.heal(&seen, is_torn);
     }
 
     fn check_without_consent(&mut self) {
@@ -402,7 +412,7 @@ impl Story {
         }
     }
 
-    fn heal(&mut self, seen: &Seen) {
+    fn heal(&mut self, seen: &Seen, is_torn: bool) {
         self.give_up_disks();
         self.rig.until("the volume heals", |rig| {
             let volume = &rig.state.volumes[NAME];
@@ -412,6 +422,7 @@ impl Story {
         for (place, content) in self.read_all() {
             // A torn copy is an error until it is recorded as lost. Then its stripe takes its place.
             let is_regained = self.is_coded
+                && is_torn
                 && seen[&place].is_none()
                 && content.is_some_and(|content| self.views[&place.0][&place.1].contains(&content));
             assert!(
@@ -435,12 +446,7 @@ impl Story {
 /// Runs a seed.
 pub fn run(seed: u64, trace: bool) -> Run {
     guarded(|| {
-        let mut story = Story {
-            rig: Rig::new(seed, DISKS, trace),
-            views: BTreeMap::new(),
-            counter: 0,
-            is_coded: false,
-        };
+        let mut story = Story::new(Rig::new(seed, DISKS, trace));
         story.play();
         Run {
             verdict: Ok(()),

@@ -10,7 +10,7 @@ use unibody_state::planner::{ObservedState, evacuate};
 use unibody_state::{Applied, Command, Disk, FORMAT, NodeId, State};
 
 use crate::sim::common::buffer::Buffer;
-use crate::sim::common::disk::VirtualDisk;
+use crate::sim::common::disk::{Image, VirtualDisk};
 use crate::sim::common::op;
 use crate::sim::common::pace::Pace;
 use crate::sim::common::random::Random;
@@ -158,6 +158,28 @@ impl Rig {
     /// Replaces a disk that is away by an image from before its first use.
     pub(super) fn empty(&mut self, n: usize) {
         self.drives[n].disk = blank(n);
+    }
+
+    pub(super) fn image(&self, n: usize) -> Image {
+        self.drives[n].disk.image()
+    }
+
+    /// The number of records on a disk.
+    pub(super) fn records(&self, n: usize) -> u64 {
+        let stats = self.drives[n].store.as_ref().expect("the disk is up").stats();
+        (stats.capacity_bytes - stats.free_bytes) / (BLOCKS_PER_EXTENT * BLOCK) as u64
+    }
+
+    /// Kills the node, and starts it again with an image in place of one disk. No position is recorded, so the image passes for it.
+    pub(super) fn restart_with(&mut self, n: usize, image: &Image) {
+        self.owners().for_each(|owner| owner.has_ended = true);
+        self.flying.clear();
+        for drive in &mut self.drives {
+            drive.disk.kill(&mut self.random);
+            drive.store = None;
+        }
+        self.drives[n].disk.become_image(image);
+        (0..self.drives.len()).for_each(|n| self.open(n));
     }
 
     fn owners(&mut self) -> impl Iterator<Item = &mut Owner> {

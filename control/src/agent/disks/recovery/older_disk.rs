@@ -67,7 +67,7 @@ fn reason(state: &State, disk: &NodeDisk) -> String {
         ),
     };
     format!(
-        "it is an older copy of itself; nothing on it was changed. {what}. If these are gone for good, `unibody disk return {} \
+        "it is an older copy of itself, or damage has set it back; nothing on it was changed. {what}. If these are gone for good, `unibody disk return {} \
          --older` accepts the old data: all later writes are lost",
         unibody_state::shell_word(&disk.name)
     )
