@@ -5,6 +5,7 @@ const PLACES: Record<string, string> = {
   status: 'Overview',
   top: 'Volumes',
   events: 'Activity › Events',
+  'alert add': 'Settings › Alerts › Add receiver',
   'alert list': 'Settings › Alerts',
   'backup list': 'Backups',
   'backup schedule': 'Backups',

@@ -30,6 +30,8 @@ export interface Backup {
   belongs_to?: string;
   /** No schedule will forget it. */
   orphaned?: boolean;
+  /** It is incomplete: so many bytes could not be read. */
+  lost_bytes?: number;
 }
 
 export type Spec = Api['VmSpec'];

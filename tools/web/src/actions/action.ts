@@ -3,7 +3,7 @@
 import type { ComponentChildren } from 'preact';
 import type { Picked } from '../api/uploads';
 import { parseSize } from '../format';
-import { may } from '../state';
+import { may, vms } from '../state';
 import type { Api, Role } from '../types';
 
 /** A checkbox is `on` or empty, and a size is as on the command line. Fields that are not shown are empty. */
@@ -69,6 +69,8 @@ export interface Action {
   confirm?: string;
   /** The dialog does not wait for the end. */
   background?: boolean;
+  /** For work that goes on after the last answer: whether the live state shows its end. It must not hold before the work. */
+  isDone?: (values: Values) => boolean;
   /** Each step needs the one before it. */
   inOrder?: boolean;
   plan: (values: Values, files: Files) => Step | Step[];
@@ -80,7 +82,13 @@ export interface Action {
   next?: (values: Values) => string;
   /** Takes the last answer. What it returns replaces the form. */
   result?: (answer: never) => ComponentChildren;
+  /** Takes the last answer. The form of the action that it returns replaces this one. */
+  followUp?: (answer: never) => Action;
 }
+
+/** For `isDone`: the live state does not show the end. */
+export const UNSEEN = () => false;
+export const isVm = (name: string, state: string) => vms.value.some((vm) => vm.name === name && vm.state === state);
 
 export const table = <K extends string>(actions: Record<K, Action>) => actions;
 export const isOffered = (action: Action) => may(action.role) && action.applies !== false;

@@ -1,9 +1,21 @@
 // What can be done with nodes, disks and networks.
 
 import { bytes, sizeText, url, words } from '../format';
-import { diskName, isLeftOver } from '../state';
+import { diskName, disks, isLeftOver, vms } from '../state';
 import type { Api, Disk, Host } from '../types';
-import { type Action, type Choice, call, type Field, flag, job, numberOf, sizeOf, table, type Values } from './action';
+import {
+  type Action,
+  type Choice,
+  call,
+  type Field,
+  flag,
+  job,
+  numberOf,
+  sizeOf,
+  table,
+  UNSEEN,
+  type Values,
+} from './action';
 import { NAME } from './parts';
 
 const role = 'admin';
@@ -20,6 +32,7 @@ export function nodeActions(node: Host) {
       hint: 'VMs that cannot be live-migrated then stay here.',
     },
   ];
+  const isVacated = () => vms.value.every((vm) => vm.node !== name || vm.state === 'stopped');
   const vacate = (verb: string, on: boolean) => (v: Values) =>
     call<'Drain'>(['node', verb, name, !on && '--off', !!v.live && '--live-only'], 'POST', `${path}/${verb}`, {
       on,
@@ -32,6 +45,7 @@ export function nodeActions(node: Host) {
       role,
       applies: !node.maintenance && node.alive,
       text: 'Its VMs move to other nodes, and its data stays. It can then be rebooted.',
+      isDone: isVacated,
       fields,
       plan: vacate('maintenance', true),
     },
@@ -49,6 +63,7 @@ export function nodeActions(node: Host) {
       role,
       applies: !node.draining,
       text: 'All its data and VMs move to other nodes, so that it can be removed.',
+      isDone: () => isVacated() && disks.value.every((disk) => disk.node !== name || !disk.replicas),
       fields,
       plan: vacate('drain', true),
     },
@@ -86,6 +101,7 @@ export function nodeActions(node: Host) {
       applies: !node.alive,
       confirm: name,
       text: 'First make sure that the machine is switched off. Otherwise its guests would run twice on the network.',
+      isDone: UNSEEN,
       plan: () => call<'FailOver'>(['node', 'fail-over', name], 'POST', `${path}/fail-over`, {}),
     },
     remove: {
@@ -182,6 +198,7 @@ export function diskActions(disk: Disk) {
       role,
       applies: !isOnline || disk.leaving,
       text: 'The writes that it has missed are resynced.',
+      isDone: UNSEEN,
       plan: local('return'),
     },
     fail: {
@@ -200,6 +217,7 @@ export function diskActions(disk: Disk) {
       applies: !disk.leaving && !isLeftOver(disk),
       danger: true,
       text: 'Its data is copied to other disks, and the cluster then forgets it. This is refused if anything would be lost.',
+      isDone: () => disks.value.every((one) => one.uuid !== disk.uuid || isLeftOver(one)),
       plan: () => call(['disk', 'remove', disk.uuid], 'DELETE', path),
     },
     forget: {

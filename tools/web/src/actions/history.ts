@@ -1,9 +1,9 @@
 // Snapshots, clones and backups of VMs and volumes.
 
-import { capital, date, scheduleText, url, words } from '../format';
+import { bytes, capital, date, scheduleText, url, words } from '../format';
 import { vms, volumes } from '../state';
 import type { Api, Backup, Subject } from '../types';
-import { type Action, call, type Field, flag, job, numberOf, table, type Values } from './action';
+import { type Action, call, type Field, flag, isVm, job, numberOf, table, type Values } from './action';
 import { layoutFields, layoutOf, NAME, namesOf, repositoryField } from './parts';
 
 const role = 'operator';
@@ -54,6 +54,10 @@ export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
       role,
       fields: [repositoryField(), { key: 'full', label: 'Read all data, not only what has changed', type: 'check' }],
       plan: (v) => backupStep(of, v),
+      result: ({ backup }: { backup: Backup }) =>
+        backup.lost_bytes
+          ? `The backup is incomplete: ${bytes(backup.lost_bytes)} could not be read. The overview says what is damaged.`
+          : undefined,
     },
     schedule: {
       label: 'Schedule snapshots',
@@ -88,6 +92,7 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
       when: () => kind === 'vm',
     },
   ],
+  isDone: (v) => !v.start || words(v.names).every((clone) => isVm(clone, 'running')),
   plan(v) {
     const names = words(v.names);
     const command = [
@@ -138,7 +143,7 @@ export function snapshotActions(of: Subject, snapshot: string) {
   });
 }
 
-export function backupActions({ name, id, vm, repository, time, belongs_to }: Backup) {
+export function backupActions({ name, id, vm, repository, time, belongs_to, lost_bytes }: Backup) {
   const choice = { repository, backup: `${name}@${id.slice(0, 12)}`, volume: !vm };
   const command = (verb: string) => ['backup', verb, choice.backup, '--to', repository, !vm && '--volume'];
   const exists = (vm ? vms : volumes).value.some((one) => one.name === name);
@@ -147,19 +152,19 @@ export function backupActions({ name, id, vm, repository, time, belongs_to }: Ba
       label: 'Restore',
       title: `Restore a backup of ${name}`,
       role,
-      text: `The state of ${date(time)} becomes a new ${vm ? 'VM' : 'volume'}. Nothing is overwritten.`,
+      text: `The state of ${date(time)} becomes a new ${vm ? 'VM' : 'volume'}. Nothing is overwritten.${lost_bytes ? ` The backup is incomplete: ${bytes(lost_bytes)} will read as zeros.` : ''}`,
       fields: [{ ...NAME, value: exists ? `${name}-restored` : name }, ...layoutFields('As it was', true)],
       next: (v) => url`#/${vm ? 'vms' : 'volumes'}/${v.name}`,
       plan: (v) =>
-        job([command('restore'), flag('as', v.name), layoutOf(v).flags], {
-          restore: { ...choice, name: v.name, ...layoutOf(v).body },
+        job([command('restore'), flag('as', v.name), layoutOf(v).flags, !!lost_bytes && '--salvage'], {
+          restore: { ...choice, name: v.name, salvage: lost_bytes ? true : undefined, ...layoutOf(v).body },
         }),
     },
     replace: {
       label: 'Restore over the VM',
       title: `Restore a backup over ${belongs_to ?? name}`,
       role,
-      applies: vm,
+      applies: vm && !lost_bytes,
       fields: [
         { key: 'vm', label: 'The VM to overwrite', choices: ['', ...namesOf(vms.value)], when: () => !belongs_to },
         { key: 'force', label: 'Also if the backup is of another site’s copy', type: 'check' },

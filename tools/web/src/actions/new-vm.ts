@@ -4,7 +4,7 @@ import { stringify } from 'smol-toml';
 import { randomId, url, words } from '../format';
 import { FORMAT_WITH_GUESTS, hasFormat, images, may, networks } from '../state';
 import type { Spec } from '../types';
-import { type Action, type Choice, type Field, type Files, flag, job, sizeOf, type Values } from './action';
+import { type Action, type Choice, type Field, type Files, flag, isVm, job, sizeOf, type Values } from './action';
 import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
 
 /** Nodes of a cluster with an older control format would refuse the key. */
@@ -212,6 +212,7 @@ function plan(v: Values, files: Files) {
 export const newVmAction = (): Action => ({
   label: 'Create VM',
   title: 'Create a VM',
+  isDone: (v) => !v.start || isVm(v.name, 'running'),
   role: 'operator',
   fields: fields(),
   plan,

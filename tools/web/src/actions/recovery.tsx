@@ -4,9 +4,34 @@ import { shutdown } from '../state';
 import type { Api } from '../types';
 import { Copyable } from '../ui/copyable';
 import { download } from '../ui/marks';
-import { call, table } from './action';
+import { type Action, call, table, UNSEEN } from './action';
 
 const role = 'admin';
+
+/** The ledgers change to the key only when it is stored. */
+const storeKey = ({ key, fingerprint, replaces }: Api['ExportedKey']): Action => ({
+  label: 'I have stored it',
+  title: 'Put the recovery key into use',
+  role,
+  text: (
+    <div class="stack">
+      <p>
+        Store it outside the cluster.{' '}
+        {replaces
+          ? `The key that ends in ${replaces} is useless once you confirm.`
+          : 'It has no effect until you confirm.'}
+      </p>
+      <Copyable label="Recovery key" text={key} />
+      <button type="button" onClick={() => download('unibody-recovery-key.txt', `${key}\n`)}>
+        Download
+      </button>
+    </div>
+  ),
+  plan: () =>
+    call<'KeyExport'>(['cluster', 'recovery-key', '--confirm', 'FILE'], 'POST', '/v1/recovery-key', {
+      confirm: fingerprint,
+    }),
+});
 
 export const recoveryActions = () =>
   table({
@@ -15,16 +40,8 @@ export const recoveryActions = () =>
       title: 'Export the recovery key',
       role,
       text: 'Keep it outside the cluster. With this key and a data disk, anybody can read all secrets of the cluster.',
-      plan: () => call(['cluster', 'recovery-key'], 'POST', '/v1/recovery-key'),
-      result: ({ key }: Api['ExportedKey']) => (
-        <>
-          <p>Store it in place of any earlier key.</p>
-          <Copyable label="Recovery key" text={key} />
-          <button type="button" onClick={() => download('unibody-recovery-key.txt', `${key}\n`)}>
-            Download
-          </button>
-        </>
-      ),
+      plan: () => call<'KeyExport'>(['cluster', 'recovery-key'], 'POST', '/v1/recovery-key', { hold: true }),
+      followUp: storeKey,
     },
     shutDown: {
       label: 'Shut down cluster',
@@ -33,6 +50,7 @@ export const recoveryActions = () =>
       applies: !shutdown.value,
       danger: true,
       confirm: 'shutdown',
+      isDone: () => shutdown.value?.phase === 'off',
       text: 'All guests shut down, and all volumes are flushed. The same VMs start again when the servers have restarted.',
       fields: [
         {
@@ -60,6 +78,7 @@ export const recoveryActions = () =>
       title: 'Resume the cluster',
       role,
       applies: !!shutdown.value,
+      isDone: UNSEEN,
       text: 'The VMs that ran before the shutdown start again.',
       plan: () => call(['cluster', 'resume'], 'DELETE', '/v1/shutdown'),
     },

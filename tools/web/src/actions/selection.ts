@@ -40,7 +40,7 @@ function each(
 export function selectionActions(all: Vm[]) {
   const [off, on] = [all.filter((vm) => vm.state === 'stopped'), all.filter((vm) => vm.state !== 'stopped')];
   const history = ({ name }: Vm) => historyActions({ kind: 'vm', name }, { daily: 7 });
-  const deletable = off.filter((vm) => !vm.protected);
+  const deletable = off.filter((vm) => !vm.protected && !vm.standby);
   const remove = each(
     'Delete',
     deletable,
@@ -93,7 +93,7 @@ export function selectionActions(all: Vm[]) {
     scheduleBackups: each('Schedule backups', all, ({ name }) => backupScheduleAction({ kind: 'vm', name })),
     remove: {
       ...remove,
-      text: `${remove.text} VMs that run or are protected are left out.`,
+      text: `${remove.text} VMs that run, are protected or are standbys are left out.`,
       fields: [{ key: 'volumes', label: 'Delete their volumes and snapshots too', type: 'check', value: 'on' }],
       confirm: `delete ${deletable.length}`,
     },

@@ -3,7 +3,7 @@
 import { date, url, words } from '../format';
 import { repositories, standbys, vms } from '../state';
 import type { Api } from '../types';
-import { type Action, type Field, flag, job, numberOf, table, type Values, type Word } from './action';
+import { type Action, type Field, flag, isVm, job, numberOf, table, type Values, type Word } from './action';
 import { NAME, namesOf, repositoryField } from './parts';
 
 const role = 'admin';
@@ -129,6 +129,7 @@ export const standbyActions = ({ name, ready, time, lag_max }: Api['StandbySumma
         networksField('The other site’s network, and the one to use here. The clone has no other interfaces.'),
       ],
       problem,
+      isDone: (v) => isVm(v.clone, 'running'),
       plan: (v) => starting('test', name, v),
       next: (v) => url`#/vms/${v.clone}`,
     },
@@ -136,7 +137,9 @@ export const standbyActions = ({ name, ready, time, lag_max }: Api['StandbySumma
       label: 'Fail over',
       title: `Start ${name} at this site`,
       role,
-      applies: ready,
+      // After the loss of the other site, a damaged standby may be all that is left.
+      applies: !!time,
+      isDone: () => isVm(name, 'running'),
       danger: true,
       confirm: name,
       fields: [

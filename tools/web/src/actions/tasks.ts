@@ -23,6 +23,7 @@ export const cancelAction = (task: Task): Action => ({
   applies: isOpen(task) && !task.cancelled,
   danger: true,
   text: 'Its partial results are removed.',
+  isDone: () => openTasks.value.every(({ id }) => id !== task.id),
   plan: () => call(['task', 'cancel', task.id], 'DELETE', url`/v1/tasks/${task.id}`),
 });
 

@@ -1,9 +1,9 @@
 // What can be done with a VM.
 
 import { figure, parseSize, some, url } from '../format';
-import { images, volumes } from '../state';
+import { images, vms, volumes } from '../state';
 import type { Api, Vm } from '../types';
-import { type Action, call, flag, job, table } from './action';
+import { type Action, call, flag, isVm, job, table } from './action';
 import { cloneAction, historyActions } from './history';
 import { NAME, namesOf, nodeField } from './parts';
 import { limitAction } from './volumes';
@@ -37,7 +37,8 @@ export function vmActions(vm: Vm) {
       label: 'Start',
       title: `Start ${name}`,
       role,
-      applies: isOff,
+      applies: isOff && !vm.standby,
+      isDone: () => isVm(name, 'running'),
       fields: [nodeField()],
       plan: (v) => start(name, v.node || undefined),
     },
@@ -47,6 +48,7 @@ export function vmActions(vm: Vm) {
       role,
       applies: !isOff,
       text: SHUTDOWN,
+      isDone: () => isVm(name, 'stopped'),
       background: true,
       plan: () => power(name, 'stop'),
     },
@@ -91,6 +93,7 @@ export function vmActions(vm: Vm) {
       role,
       applies: !!vm.moving,
       text: `It stays on ${vm.node}.`,
+      isDone: () => vms.value.some((one) => one.name === name && !one.moving && one.node === vm.node),
       plan: () => call(['vm', 'move', name, '--cancel'], 'DELETE', `${path}/move`),
     },
     snapshot,
@@ -140,12 +143,14 @@ export function vmActions(vm: Vm) {
       applies: !isOff,
       danger: true,
       text: 'This is like pulling the plug: the guest loses what it has not saved.',
+      isDone: () => isVm(name, 'stopped'),
       plan: () => power(name, 'kill'),
     },
     remove: {
       label: 'Delete',
       title: `Delete ${name}`,
       role,
+      applies: !vm.standby,
       confirm: name,
       text: `${isOff ? '' : 'It has to be shut down first. '}This cannot be undone. Its backups stay.`,
       problem: () =>

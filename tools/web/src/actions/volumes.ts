@@ -1,8 +1,9 @@
 // What can be done with volumes and images.
 
 import { bytes, count, figure, MIB, parseSize, rate, sizeText, url } from '../format';
+import { allVolumes } from '../state';
 import type { Api, Subject, Volume } from '../types';
-import { type Action, type Choice, call, flag, job, table } from './action';
+import { type Action, type Choice, call, flag, job, table, UNSEEN } from './action';
 import { cloneAction } from './history';
 import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
 
@@ -63,8 +64,9 @@ export const storageActions = () =>
   });
 
 /** The state in one word, with the trouble that `state` does not have. */
-export function stateOf({ state, unreadable, damage }: Volume) {
+export function stateOf({ state, unreadable, damage, unfinished }: Volume) {
   if (unreadable) return 'unavailable';
+  if (unfinished) return 'unfinished';
   return damage && state === 'healthy' ? 'damaged' : state;
 }
 
@@ -83,6 +85,7 @@ export function salvageActions({ name, damage }: Volume, plan: Api['SalvagePlan'
       applies: hasData,
       confirm: name,
       text: plan.lines.join(' '),
+      isDone: () => allVolumes.value.some((one) => one.name === name && !one.unreadable),
       plan: decide('serve', ['--yes']),
     },
     acknowledge: {
@@ -157,6 +160,7 @@ export function volumeActions(volume: Volume) {
       title: `Change the protection of ${name}`,
       role,
       text: `Currently: ${protectionOf(volume).toLowerCase()}. The data is rearranged while it is in use.`,
+      isDone: UNSEEN,
       fields: layoutFields('As it is'),
       problem: (v) => !v.protection && !v.class && 'Choose what to change.',
       plan(v) {
@@ -167,7 +171,8 @@ export function volumeActions(volume: Volume) {
     limit: limitAction({ kind: 'volume', name }, volume.limit),
     verify: {
       label: 'Compare copies',
-      title: `Begin to compare the copies of ${name}`,
+      title: `Compare the copies of ${name}`,
+      isDone: UNSEEN,
       role,
       applies: volume.mirror > 1,
       text: 'All bytes are read in the background. Differences appear in the overview.',

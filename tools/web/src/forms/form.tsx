@@ -1,5 +1,6 @@
 // The form of an action: its fields, its command, and then its progress, error or result.
 
+import { effect, untracked } from '@preact/signals';
 import type { ComponentChildren } from 'preact';
 import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { type Action, commandsOf, type Files, type Values, valuesOf } from '../actions/action';
@@ -21,6 +22,23 @@ interface Props {
   action: Action;
   preset?: Values;
   onClose?: () => void;
+}
+
+/** Milliseconds for which the page watches work that goes on. */
+const WATCH = 3_600_000;
+
+/** Says that an action has begun, and that it is done once that is true. */
+function announce({ title, background, isDone }: Action, values: Values) {
+  const done = () => toast('good', `Done: ${title}`);
+  if (!isDone) return background || done();
+  if (isDone(values)) return done();
+  if (!background) toast('busy', `Begun: ${title}`);
+  const stop = effect(() => {
+    if (!isDone(values)) return;
+    stop();
+    untracked(done);
+  });
+  setTimeout(stop, WATCH);
 }
 
 /** Runs an action. If the form is gone by the end, a toast tells the outcome. */
@@ -57,10 +75,11 @@ function useRun({ action, onClose }: Props) {
       const answer = await runSteps(action.plan(values, files), !!action.inOrder, (task) =>
         setRun({ busy: true, task }),
       );
+      if (action.followUp) return openAction(action.followUp(answer as never));
       const result = action.result?.(answer as never);
       if (result) setRun({});
       if (result) return openDialog(action.title, <Outcome>{result}</Outcome>);
-      if (!action.background) toast('good', `Done: ${action.title}`);
+      announce(action, values);
       leave();
     } catch (error) {
       if (!isThere.current)
@@ -150,4 +169,6 @@ export function ActionForm(props: Props) {
 }
 
 export const openAction = (action: Action) =>
-  action.opens ? go(action.opens) : openDialog(action.title, <ActionForm action={action} onClose={closeDialog} />);
+  action.opens
+    ? go(action.opens)
+    : openDialog(action.title, <ActionForm key={action.title} action={action} onClose={closeDialog} />);

@@ -10,7 +10,7 @@ export type Tone = 'good' | 'warn' | 'bad' | 'busy' | 'plain';
 
 const STATES: Record<Tone, string> = {
   good: 'running healthy online done holds ready active',
-  warn: 'degraded waiting paused maintenance draining unknown older not-judged',
+  warn: 'degraded waiting paused maintenance draining unknown older not-judged unfinished incomplete',
   bad: 'failed fails damaged unavailable missing lost offline unreachable fenced',
   busy: 'starting stopping healing restoring moving attaching opening leaving uploading working cancelling invited',
   plain: '',

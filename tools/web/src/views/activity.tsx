@@ -74,7 +74,7 @@ const TONES: Record<string, Tone> = {
 const gist = ({ kind, text }: Happening) =>
   readable(
     kind === 'request'
-      ? capital(text.replace(/, asked from \S+(?=: )/, '').replace(/: done$/, ''))
+      ? capital(text.replace(/, asked from \S+(?=: )/, '').replace(/: done(?=$|\. Changed: )/, ''))
       : text.replace(/^(node|disk|volume|the) /, capital),
   );
 

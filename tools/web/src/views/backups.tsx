@@ -35,7 +35,14 @@ const COLUMNS: Column<Backup>[] = [
   { title: 'Kind', width: 90, from: 520, cell: (one) => (one.vm ? 'VM' : 'Volume') },
   { title: 'Taken', width: 130, cell: (one) => shortDate(one.time), sort: (one) => one.time },
   { title: 'Repository', from: 900, cell: (one) => one.repository },
-  { title: 'Data', width: 100, from: 620, kind: 'number', cell: (one) => bytes(one.data), sort: (one) => one.data },
+  {
+    title: 'Data',
+    width: 100,
+    from: 620,
+    kind: 'number',
+    cell: (one) => (one.lost_bytes ? <Badge state="incomplete" /> : bytes(one.data)),
+    sort: (one) => one.data,
+  },
   { title: 'Added', width: 100, from: 720, kind: 'number', cell: (one) => bytes(one.added), sort: (one) => one.added },
   menuColumn((one) => `the backup of ${nameOf(one)}`, backupActions),
 ];

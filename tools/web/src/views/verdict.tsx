@@ -1,4 +1,4 @@
-// Is all well? One sentence, which is never green on old data or without a majority.
+// Is all well? One sentence, which is never green on old data, without a majority, or while a precaution is missing.
 
 import { computed } from '@preact/signals';
 import { codeOf, stateOf } from '../actions/volumes';
@@ -6,6 +6,12 @@ import { bytes, capital, count, duration, MIB, sum } from '../format';
 import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../state';
 import { Icon } from '../ui/icon';
 import type { Tone } from '../ui/marks';
+
+const PRECAUTIONS: Record<string, string> = {
+  backups: 'scheduled backups',
+  receiver: 'a receiver of alerts',
+  'recovery-key': 'an exported recovery key',
+};
 
 const redundancy = computed(() => {
   const all = allVolumes.value;
@@ -44,6 +50,12 @@ function judge(): [Tone, string] {
   if (degraded) return ['warn', `${count(degraded, 'volume lacks', 'volumes lack')} a copy`];
   const open = problems.value.length;
   if (open) return ['warn', `${protection()}, but ${count(open, 'problem needs', 'problems need')} attention`];
+  const missing = conditions.value.filter((one) => one.kind === 'precaution' && !one.acknowledged);
+  if (missing.length)
+    return [
+      'warn',
+      `${protection()}. Missing: ${missing.map((one) => PRECAUTIONS[one.subject] ?? one.subject).join(', ')}`,
+    ];
   return [single ? 'plain' : 'good', protection()];
 }
 

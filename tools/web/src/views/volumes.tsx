@@ -166,6 +166,13 @@ export function VolumePage({ name }: { name: string }) {
         )
       }
     >
+      <Notice
+        tone="warn"
+        text={
+          volume.unfinished &&
+          'Its import or restore is still running, or was killed. In that case delete it, and start again.'
+        }
+      />
       {(volume.unreadable || volume.damage) && <Salvage volume={volume} />}
       <Notice tone="bad" text={volume.reason !== volume.unreadable ? volume.reason : undefined} />
       <Notice tone="plain" text={layout?.notes.join('\n')} />

@@ -23,6 +23,12 @@ function remedy({ kind, subject }: Api['Condition']): string[] | undefined {
     ];
   if (disk || kind.startsWith('node-')) return ['Show node', url`#/nodes/${disk?.node ?? subject}`];
   if (kind.startsWith('data-')) return ['Show volumes', '#/volumes?state=trouble'];
+  if (kind === 'precaution')
+    return {
+      backups: ['Show backups', '#/backups'],
+      receiver: ['Show alerts', '#/settings/alerts'],
+      'recovery-key': ['Show recovery', '#/settings/cluster'],
+    }[subject];
   return {
     vm: subject ? ['Show VM', url`#/vms/${subject}`] : ['Show VMs', '#/vms?state=other'],
     'disk-failed': ['Show nodes', '#/nodes'],
@@ -83,7 +89,11 @@ export function Conditions() {
   return (
     <Card
       flush
-      title={causes.some((one) => one.severity !== 'notice') ? 'What to do' : 'Good to know'}
+      title={
+        causes.some((one) => one.severity !== 'notice' || (one.kind === 'precaution' && !one.acknowledged))
+          ? 'What to do'
+          : 'Good to know'
+      }
       tools={
         causes.length > shown && (
           <button type="button" onClick={() => setShown(shown + 50)}>

@@ -6,7 +6,7 @@ import { BALANCING, newReceiverAction, receiverActions, settingActions } from '.
 import { useGet } from '../../api/client';
 import { ago, capital, count, date } from '../../format';
 import { ActionButton } from '../../forms/menu';
-import { shutdown, unprotected } from '../../state';
+import { live, shutdown, unprotected } from '../../state';
 import type { Api } from '../../types';
 import { Card, Empty, Facts, Item, Loading } from '../../ui/layout';
 import { download, Prose } from '../../ui/marks';
@@ -119,6 +119,7 @@ const Unprotected = () =>
 
 function Recovery() {
   const { key, shutDown, resume } = recoveryActions();
+  const end = live.value?.status.recovery_key;
   return (
     <Card flush title="Shutdown and recovery">
       <Item
@@ -131,7 +132,10 @@ function Recovery() {
         <ActionButton action={shutDown} />
         <ActionButton primary action={resume} />
       </Item>
-      <Item title="Recovery key" text="With it, the data disks alone bring the cluster back.">
+      <Item
+        title="Recovery key"
+        text={`With it, the data disks alone bring the cluster back. ${end ? `The key in use ends in ${end}.` : 'None is in use yet.'}`}
+      >
         <ActionButton action={key} />
       </Item>
     </Card>

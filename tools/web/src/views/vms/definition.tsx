@@ -54,7 +54,7 @@ const fieldsOf = (spec: Spec): Field[] => [
   { key: 'tags', label: 'Tags', optional: true, value: spec.tags?.join(', ') },
   {
     key: 'protected',
-    label: 'Protect it from deletion, and from being overwritten by a backup',
+    label: 'Protect it from deletion, from restores, and from losing a disk',
     type: 'check',
     value: spec.protected ? 'on' : '',
   },

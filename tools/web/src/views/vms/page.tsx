@@ -139,7 +139,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
               Login: spec?.cloud_init?.user,
               VMM: VMMS[detail?.process?.vmm ?? detail?.definition.vmm ?? ''],
               'If its node dies': vm.ha === false ? 'It stays down' : 'It restarts on another',
-              Protected: vm.protected && 'From deletion, and from being overwritten by a backup',
+              Protected: vm.protected && 'From deletion, from restores, and from losing a disk',
               Tags: vm.tags?.join(', '),
               Notes: spec?.notes && <span class="prose">{spec.notes}</span>,
             }}
