@@ -4,6 +4,7 @@ mod changes;
 #[allow(dead_code)]
 #[path = "../../jobs/src/backup/repository/cipher.rs"]
 mod cipher;
+mod formats;
 mod schedules;
 mod servers;
 mod trouble;
