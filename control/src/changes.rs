@@ -23,6 +23,10 @@ fn of_vm(state: &State, name: &str) -> (String, Value) {
     let settings = state.vms.get(name).map(|vm| {
         let mut kept: Value = serde_json::from_str(&vm.spec.definition).unwrap_or_default();
         let mut spec = kept["spec"].as_object().cloned().unwrap_or_default();
+        // The slots follow from the devices.
+        kept["machine"]
+            .as_object_mut()
+            .map(|machine| machine.remove("slots"));
         let own = [
             ("vmm", kept["vmm"].take()),
             ("machine", kept["machine"].take()),

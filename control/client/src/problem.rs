@@ -64,7 +64,7 @@ pub enum Cause {
 }
 
 /// Nodes up to version 0.4.0 send no cause, and the control socket has no key for one. Their answers have these fixed phrases.
-const RELEASED_PHRASES: [(&str, Cause); 5] = [
+const RELEASED_PHRASES: [(&str, Cause); 6] = [
     (" is not served on this node", Cause::NotServed),
     (
         "a volume is being attached or detached: try again",
@@ -73,6 +73,7 @@ const RELEASED_PHRASES: [(&str, Cause); 5] = [
     ("snapshots of a volume", Cause::AtLimit),
     ("unknown variant", Cause::UnknownRequest),
     ("unknown field `unfinished`", Cause::UnknownRequest),
+    ("unknown field `hold`", Cause::UnknownRequest),
 ];
 
 impl Cause {

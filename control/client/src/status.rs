@@ -170,6 +170,9 @@ pub struct VolumeStatus {
     /// An import or a restore is still writing it, or was killed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
+    /// Why it is partly a backup and partly what it had: a restore over its VM has not finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<String>,
     /// Number of its replicas. While some are moved, it is larger than the number of chunks times the copies.
     pub replicas: u64,
     /// Number of replicas that are in sync.

@@ -201,11 +201,15 @@ impl Target {
         }
     }
 
-    /// Refuses a volume that is unfinished.
+    /// Refuses a volume that is unfinished, or partly restored.
     pub fn check_finished(&self, name: &str) -> Result<()> {
-        let is_unfinished = self.volume(name)?.is_some_and(|volume| volume.unfinished);
-        ensure!(!is_unfinished, "volume {name} is {}", why_unfinished(name));
-        Ok(())
+        let Some(volume) = self.volume(name)? else {
+            return Ok(());
+        };
+        ensure!(!volume.unfinished, "volume {name} is {}", why_unfinished(name));
+        volume
+            .restoring
+            .map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
     }
 
     /// Enlarges a volume. Returns a warning like [`Target::create_volume`].

@@ -95,6 +95,10 @@ impl Command {
                 FORMAT_WITH_FILTERS
             }
             Command::Keys(_) | Command::SetLimit { .. } | Command::SetStrict { .. } => FORMAT_WITH_KEYS,
+            Command::Task(super::TaskCommand {
+                step: super::TaskStep::Make(command),
+                ..
+            }) => command.format().max(FORMAT_WITH_USERS),
             Command::Access(_) | Command::Alerts(_) | Command::Task(_) => FORMAT_WITH_USERS,
             Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
                 FORMAT_WITH_USERS

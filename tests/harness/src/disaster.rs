@@ -11,7 +11,9 @@ use crate::process::Owned;
 impl Cluster {
     /// Exports the recovery key to a file, whose path it returns.
     pub fn export_key(&self) -> String {
-        std::fs::write(self.str("key"), self.run(1, &["cluster", "recovery-key"])).unwrap();
+        let (mut export, file) = (self.command(1, &["cluster", "recovery-key"]), self.str("key"));
+        let status = export.stdout(std::fs::File::create(file).unwrap()).status();
+        assert!(status.unwrap().success());
         self.str("key")
     }
 

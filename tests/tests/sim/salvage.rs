@@ -59,6 +59,7 @@ fn regressions() {
 #[test]
 fn a_disk_that_went_back_with_the_directory_is_rebuilt_from_the_other() {
     (0..4).for_each(older::a_disk_goes_back_with_the_directory);
+    (0..2).for_each(older::a_disk_goes_back_to_before_a_trim);
 }
 
 #[test]

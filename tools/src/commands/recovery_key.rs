@@ -5,8 +5,9 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use serde_json::json;
+use unibody_client::api::Cause;
 use unibody_client::recovery::KeyExport;
 use unibody_client::text::read_file;
 use unibody_control::ledger::RecoveryKey;
@@ -53,7 +54,14 @@ pub(crate) fn run(KeyArgs { confirm, force, node }: &KeyArgs, out: Out) -> Resul
             &json!({ "fingerprint": end }),
         );
     }
-    let new = export(None)?;
+    // A node of version 0.4.0 cannot hold a key back, and changes to it at once.
+    let (new, is_held) = match export(None) {
+        Err(why) if Cause::of(&why) == Some(Cause::UnknownRequest) => {
+            let (force, rest) = (*force, KeyExport::default());
+            (target.export_key(KeyExport { force, ..rest })?, false)
+        }
+        new => (new?, true),
+    };
     eprintln!(
         "unibody: keep this key outside of the cluster. With a data disk it opens all data and secrets"
     );
@@ -61,18 +69,21 @@ pub(crate) fn run(KeyArgs { confirm, force, node }: &KeyArgs, out: Out) -> Resul
         true => serde_json::to_string_pretty(&new)?,
         false => new.key.0.clone(),
     };
-    let is_stored = print(&line).context("the key can not be written, so nothing was changed")?;
+    let is_stored = print(&line).context(match is_held {
+        true => "the key can not be written, so nothing was changed",
+        false => "the key can not be written, and this node's version already uses it: export it again now",
+    })?;
     match new.replaces {
+        _ if !is_held => Ok(()),
         Some(old)
             if !is_stored
                 && !output::confirm(&format!(
                     "Have you stored it? The key that ends in {old} is useless then."
                 ))? =>
         {
-            eprintln!(
-                "unibody: the key that ends in {old} stays valid, until `unibody cluster recovery-key --confirm FILE` has read the new one"
-            );
-            Ok(())
+            bail!(
+                "the new key is not in use yet. The one that ends in {old} stays valid, until `unibody cluster recovery-key --confirm FILE` has read the new one"
+            )
         }
         _ => export(Some(new.fingerprint)).map(drop),
     }

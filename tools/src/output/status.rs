@@ -427,7 +427,7 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
         format!("{} x {}", v.stripe_width, size(v.stripe_unit)),
         match (&v.unreadable, &v.damage, &*v.state) {
             (Some(_), ..) => "unavailable".into(),
-            _ if v.unfinished => "unfinished".into(),
+            _ if v.unfinished || v.restoring.is_some() => "unfinished".into(),
             (_, Some(_), "healthy") => "damaged".into(),
             _ => v.state.clone(),
         },
@@ -442,9 +442,15 @@ fn reason(volume: &VolumeStatus) -> Option<String> {
         .unfinished
         .then(|| unibody_state::why_unfinished(&volume.name));
     let mut troubles = Vec::from_iter(
-        [&volume.reason, &volume.unreadable, &volume.damage, &unfinished]
-            .into_iter()
-            .filter_map(Option::as_deref),
+        [
+            &volume.reason,
+            &volume.unreadable,
+            &volume.damage,
+            &unfinished,
+            &volume.restoring,
+        ]
+        .into_iter()
+        .filter_map(Option::as_deref),
     );
     troubles.dedup();
     if let Some(past) = volume

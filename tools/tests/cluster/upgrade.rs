@@ -307,6 +307,7 @@ fn the_backups_and_standbys_of_34ac7578_stay_those_of_their_vms() {
     let released = run_schedules(&first, "9");
     assert_eq!((deleted.len(), released.len()), (2, 4));
     second.run(1, &words("standby follow web"));
+    assert!(std::fs::metadata(second.export_key()).unwrap().len() > 0);
 
     for site in [&mut first, &mut second] {
         site.kill(1);

@@ -71,6 +71,9 @@ fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
     run("vm create a --disk 16M --memory 64M --network none --no-start");
     run("backup run a");
     interrupt("first", "a");
+    for line in ["volume export a -", "volume attach a"] {
+        cluster.refuses(1, &words(line), "has not finished");
+    }
     run("backup restore a --replace");
     assert!(restoring().is_null());
 

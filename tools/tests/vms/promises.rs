@@ -62,7 +62,10 @@ fn a_protected_vm_keeps_its_data_and_events_say_what_has_changed() {
 #[test]
 fn a_killed_import_leaves_a_volume_that_nothing_takes_for_whole() {
     let cluster = Cluster::start(1, "256M");
-    let mut import = cluster.command(1, &words("volume create half --from - --size 64M --mirror 1"));
+    let mut import = cluster.command(
+        1,
+        &words("volume create half --from - --format raw --size 64M --mirror 1"),
+    );
     let mut import = import.stdin(Stdio::piped()).spawn().unwrap();
     import
         .stdin

@@ -179,6 +179,7 @@ pub(in crate::api) async fn read_volume(
     let (view, _) = api.view().await;
     let volume = view.state.volume(&name)?;
     view.state.check_finished(&name)?;
+    view.state.check_volume_restored(&name)?;
     if view.state.node_using(&name).is_some() {
         return Err(conflict(format!(
             "a VM uses volume {name}: stop it, or read a snapshot"

@@ -120,7 +120,10 @@ pub(crate) fn perform(
             ));
         }
         SalvageAction::Discard => {
-            state.check_volume_unprotected(name)?;
+            // A standby gets its data from the repository, and cannot end the protection that its VM had here.
+            if state.follower_of(name).is_none() {
+                state.check_volume_unprotected(name)?;
+            }
             commit(name, SalvageCommand::Discard)?;
         }
         SalvageAction::Acknowledge if volume.salvage.is_open() => {

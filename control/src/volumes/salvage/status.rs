@@ -141,6 +141,7 @@ pub(crate) fn describe(state: &State, outage: &Outage, status: &mut VolumeStatus
         .or(status.unreadable.take());
     status.damage = damage(state, status);
     status.unfinished = state.check_filled(&status.name).is_err();
+    status.restoring = (state.check_volume_restored(&status.name).err()).map(|why| why.to_string());
     if status.unreadable.is_some() {
         status.layout.iter_mut().for_each(|layout| layout.survives = 0);
         if is_served {

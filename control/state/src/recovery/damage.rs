@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use unibody_dataplane::mirror::Damage;
 
-use crate::{Applied, Command, FORMAT_WITH_DAMAGE, Keep, Named, Refused, SalvageCommand, State, Volume};
+use crate::{
+    Applied, BACKUP_PREFIX, Command, FORMAT_WITH_DAMAGE, Keep, Named, Refused, Retained, SalvageCommand,
+    State, Volume,
+};
 
 /// Most places that are recorded for one volume.
 pub const DAMAGED_MAX: usize = 64;
@@ -40,9 +43,10 @@ impl Volume {
 impl State {
     /// The command that records what the owner of a volume has found, unless that is known or does not matter.
     pub fn record_of_damage(&self, name: &str, Damage { offset, snapshots }: Damage) -> Option<Command> {
-        let mut volumes = self.with_bases(name);
         // A temporary clone stands for the snapshot that it reads, and is deleted soon.
-        let (name, volume) = volumes.find(|(_, volume)| volume.past.until.is_none())?;
+        let past = &self.volumes.get(name)?.past;
+        let read = past.until.and(past.base.as_ref()).map(|base| base.version);
+        let (name, volume) = (self.with_bases(name)).find(|(_, volume)| volume.past.until.is_none())?;
         let (chunk, _) = volume.geometry().locate(offset);
         let is_known = |(_, volume): (_, &Volume)| {
             let salvage = &volume.salvage;
@@ -50,12 +54,24 @@ impl State {
                 || salvage.buried.contains(&chunk)
                 || salvage.lost.contains(&chunk)
         };
-        // After a restore has mended a volume, the snapshots that expire still have the damage.
-        let matters = snapshots.is_none_or(|(oldest, newest)| {
-            let mut showing = (volume.past.retained.iter())
-                .filter(|one| (oldest..=newest).contains(&one.version.version()));
-            showing.any(|one| one.keep == Keep::Forever || one.clones > 0)
-        });
+        // After a restore has mended a volume, the snapshots that expire still have the damage. A standby only needs its recovery point.
+        let point = self.recovery_snapshot(name);
+        let is_lasting = |one: &Retained| {
+            one.keep == Keep::Forever && point.is_none_or(|point| one.name.as_ref() == Some(point))
+        };
+        let is_backup = |one: &Retained| {
+            one.name
+                .as_ref()
+                .is_some_and(|name| name.starts_with(BACKUP_PREFIX))
+        };
+        let mut retained = volume.past.retained.iter();
+        let matters = match (read, snapshots) {
+            (Some(read), _) => retained.any(|one| one.version == read && (is_lasting(one) || is_backup(one))),
+            (None, Some((oldest, newest))) => retained.any(|one| {
+                (oldest..=newest).contains(&one.version.version()) && (is_lasting(one) || one.clones > 0)
+            }),
+            (None, None) => true,
+        };
         let damaged = &volume.salvage.damaged;
         let is_new =
             damaged.len() < DAMAGED_MAX && !damaged.contains(&offset) && !self.with_bases(name).any(is_known);
@@ -103,6 +119,6 @@ impl State {
 /// What to say of an unfinished volume.
 pub fn why_unfinished(name: &str) -> String {
     format!(
-        "unfinished: its import or restore is still running, or was killed. In that case run `unibody volume delete {name}`, and start again"
+        "unfinished: its import or restore is still running, or was killed. In that case run `unibody volume delete {name}`, and start again. If it had finished, and the control state was restored since, run `unibody volume salvage {name} --acknowledge`"
     )
 }

@@ -2,7 +2,7 @@
 
 use unibody_dataplane::mirror::Damage;
 
-use crate::fixtures::{Fixture, define_vm, named};
+use crate::fixtures::{DISK, Fixture, define_vm, named};
 use crate::*;
 
 fn report(fixture: &mut Fixture, name: &str, offset: u64, snapshot: Option<&str>) -> bool {
@@ -49,4 +49,34 @@ fn a_restore_ends_the_damage_only_of_the_volumes_that_it_has_written() {
         VmCommand::EndRestore { generation, time: 1 },
     )]);
     assert_eq!(damaged(&fixture.state), [true, false]);
+}
+
+#[test]
+fn a_reader_of_an_expiring_snapshot_reports_damage_only_for_a_backup() {
+    let mut fixture = Fixture::new();
+    for (snapshot, is_recorded) in [("before-restore-1", false), ("backup-1", true)] {
+        fixture.take_for("v", snapshot, Keep::Until(9)).unwrap();
+        let reader = SnapshotCommand::Clone {
+            name: snapshot.into(),
+            base: named(&fixture.state, "v"),
+            version: fixture.version("v", snapshot),
+            until: Some(9),
+            instance: 3,
+            chunks: vec![vec![DISK]],
+        };
+        fixture.apply(reader).unwrap();
+        assert_eq!(report(&mut fixture, snapshot, 0, None), is_recorded);
+        assert_eq!(fixture.state.volumes["v"].is_damaged(), is_recorded);
+    }
+}
+
+/// Nodes of an older version could not read such an entry of the log.
+#[test]
+fn a_command_needs_its_format_also_within_a_task() {
+    let (task, number) = ("t".into(), 1);
+    let rename = Command::Standby("a".into(), StandbyCommand::Rename("b".into()));
+    assert_eq!(
+        Attempt { task, number }.bind(0, rename).format(),
+        FORMAT_WITH_ANCESTRY
+    );
 }

@@ -195,6 +195,11 @@ impl State {
         }
     }
 
+    /// Refuses a volume of such a VM.
+    pub fn check_volume_restored(&self, volume: &str) -> Result<(), Refused> {
+        self.vm_using(volume).map_or(Ok(()), |vm| self.check_restored(vm))
+    }
+
     /// The snapshot of a volume that undoes an unfinished restore over its VM. It is not deleted.
     pub fn undo_snapshot(&self, volume: &str) -> Option<&str> {
         self.vms.get(self.vm_using(volume)?)?.restoring.as_deref()

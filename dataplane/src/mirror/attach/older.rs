@@ -1,7 +1,8 @@
 //! Finds a disk that went back in time together with every record of its position, as the directory of an only node can.
 //!
 //! A region loses its dirty mark only when its writes are durable on all in-sync replicas. So if one replica has a record in such a
-//! region that is newer than all records of another, the other's disk is an older copy. Only local disks tell their ages.
+//! region that is newer than all records of another, one of the two disks is an older copy: the other has never got the record, or
+//! has removed it since. Its records in other chunks tell which. Only local disks tell their ages.
 
 use crate::config::SlotState;
 use crate::ids::Version;
@@ -50,16 +51,19 @@ impl Mirror {
                     && list.any(|slot| (slot.disk, slot.incarnation, slot.state, slot.lost) == wanted)
             });
         }
-        let mut settled = vec![(Version::ZERO, 0); self.config.chunks.len()];
-        for age in ages.iter().flatten() {
-            let best = &mut settled[age.chunk.key.chunk as usize];
-            *best = age.settled.max(*best);
-        }
+        let mut settled = vec![((Version::ZERO, 0), 0); self.config.chunks.len()];
         for (d, ages) in ages.iter().enumerate() {
             for age in ages {
-                let (version, region) = settled[age.chunk.key.chunk as usize];
+                let best = &mut settled[age.chunk.key.chunk as usize];
+                *best = (age.settled, d).max(*best);
+            }
+        }
+        for (d, ages) in ages.iter().enumerate() {
+            let newest = ages.iter().map(|age| age.newest).max().unwrap_or_default();
+            for age in ages {
+                let ((version, region), holder) = settled[age.chunk.key.chunk as usize];
                 if age.newest < version && age.doubtful >> region & 1 == 0 {
-                    is_older[d] = true;
+                    is_older[if newest > version { holder } else { d }] = true;
                 } else if age.newest < version {
                     // A crash may have interrupted the removal of that record.
                     unsure.push(age.chunk.key.chunk);

@@ -8,6 +8,7 @@ const FIRST: Damage = Damage {
 };
 
 fn scrub(scene: &mut Scene) -> Vec<Damage> {
+    scene.mirror.load(0);
     scene.mirror.check_region((0, 0));
     let now = scene.mirror.now;
     scene.pass(now + 100, now + 1_000);

@@ -74,6 +74,21 @@ pub fn a_disk_goes_back_with_the_directory(seed: u64) {
     story.check_newest();
 }
 
+/// The same, but the first chunk has only been trimmed since, so the older disk has its newest record.
+///
+/// # Panics
+/// If the other disk is taken for the older one.
+pub fn a_disk_goes_back_to_before_a_trim(seed: u64) {
+    let (mut story, disk) = (Story::mirrored(seed), seed as usize % 2);
+    (0..2).for_each(|region| story.write_extent(OpKind::Write, region * REGION));
+    story.let_marks_go();
+    let image = story.rig.image(disk);
+    story.write_extent(OpKind::Zero { unmap: true }, REGION);
+    story.let_marks_go();
+    story.rig.restart_with(disk, &image);
+    story.check_newest();
+}
+
 /// A disk goes back to just before a discarded record was removed, and the extent was written again since. The record is from the
 /// time of a code, or of a snapshot that was deleted.
 ///

@@ -74,10 +74,11 @@ fn common(mut a: &[Lost], mut b: &[Lost]) -> Vec<Lost> {
     both
 }
 
-/// For each range that a kept backup lacks, also keeps the last earlier backup that has it. Both lists begin with the oldest backup.
+/// For each range that a kept backup lacks, also keeps the last earlier backup that has it. So it does the last complete backup, since
+/// only that can mend a VM or a standby. Both lists begin with the oldest backup.
 pub(super) fn keep_last_copies(lacks: &[Vec<Lost>], kept: &mut [bool]) {
     let mut wanted = Vec::new();
-    for (lacks, is_kept) in lacks.iter().zip(kept).rev() {
+    for (lacks, is_kept) in lacks.iter().zip(&mut *kept).rev() {
         if *is_kept {
             wanted.clone_from(lacks);
         } else {
@@ -85,6 +86,9 @@ pub(super) fn keep_last_copies(lacks: &[Vec<Lost>], kept: &mut [bool]) {
             *is_kept = total(&left) < total(&wanted);
             wanted = left;
         }
+    }
+    if let Some(complete) = lacks.iter().rposition(Vec::is_empty) {
+        kept[complete] = true;
     }
 }
 
@@ -105,7 +109,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exactly_the_last_backup_with_each_lacking_byte_is_kept_too(backups in prop::collection::vec(any::<(u8, bool)>(), 0..10)) {
+        fn exactly_the_last_backup_with_each_lacking_byte_is_kept_too(backups in prop::collection::vec((prop_oneof![1 => Just(0), 4 => any::<u8>()], any::<bool>()), 0..10)) {
             let (lacks, mut kept): (Vec<_>, Vec<_>) = backups.iter().map(|&(bits, is_kept)| (ranges(bits), is_kept)).unzip();
             let mut right = kept.clone();
             for (at, (bits, _)) in backups.iter().enumerate().filter(|(_, (_, is_kept))| *is_kept) {
@@ -114,6 +118,9 @@ mod tests {
                         right[last] = true;
                     }
                 }
+            }
+            if let Some(complete) = backups.iter().rposition(|(bits, _)| *bits == 0) {
+                right[complete] = true;
             }
             keep_last_copies(&lacks, &mut kept);
             prop_assert_eq!(kept, right);

@@ -77,17 +77,24 @@ fn tend(
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
     // The new backup stays, whatever the clocks have said.
     let kept = Vec::from_iter(judged.map(|(backup, is_kept)| is_kept || backup.id == new.id));
+    let others = (backups.iter().zip(&kept)).filter(|(backup, is_kept)| **is_kept && backup.id != new.id);
+    let others = Vec::from_iter(others.map(|(backup, _)| (*backup).clone()));
+    let check = |backups: &[Backup], percent| {
+        let _lock = repository.lock_to_read()?;
+        verify(repository, (backups, Vec::new()), percent, caller)
+    };
+    // Damage that a sample has found has left the index. So no data need be read to see which backups still lack it.
+    if schedule.has_failed() && !others.is_empty() {
+        check(&others, 0).context(
+            "the backup was made, but older ones are damaged: save what you need of them, and run `unibody backup forget`",
+        )?;
+    }
     if times.len() == 1 || is_first_of(Period::Day, &calendar, &times) {
-        let others = backups
-            .iter()
-            .zip(&kept)
-            .filter(|(backup, is_kept)| **is_kept && backup.id != new.id);
         let random = RandomState::new();
-        let other = others.min_by_key(|(backup, _)| random.hash_one(&backup.id));
-        let sample = Vec::from_iter([new].into_iter().chain(other.map(|(backup, _)| *backup)).cloned());
-        let verified = (repository.lock_to_read())
-            .and_then(|_lock| verify(repository, (&sample, Vec::new()), SAMPLE_PERCENT, caller));
-        verified.context("the backup was made, but a sample of the repository has failed its check")?;
+        let other = others.iter().min_by_key(|backup| random.hash_one(&backup.id));
+        let sample = Vec::from_iter([new].into_iter().chain(other).cloned());
+        check(&sample, SAMPLE_PERCENT)
+            .context("the backup was made, but a sample of the repository has failed its check")?;
     }
     let has_forgotten = forget(repository, &backups, kept).context(NOT_FREED)?;
     let prunes = match schedule.when.every {

@@ -49,7 +49,7 @@ fn backups_save_the_rest_and_a_restore_mends_the_vm() {
     let lost = json!([{ "volume": "a", "offset": LOST.start, "bytes": LOST.len() }]);
     assert_eq!((output.status.code(), &stored["lost"]), (Some(1), &lost));
     await_alert(&first, ALERT, true);
-    first.stop(1);
+    first.kill(1);
     first.restart(1);
     first.wait_until_healthy();
     assert_eq!(damage(&first.status(1)), ["a"]);
@@ -146,12 +146,24 @@ fn a_schedule_finds_damage_in_the_repository() {
     fill(&cluster, "a", "1");
     cluster.run(1, &words("backup run a"));
     cluster.shell("pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack; dd if=/dev/zero of=$pack bs=1 count=64 seek=$(($(wc -c <$pack) / 2)) conv=notrunc");
-    cluster.run(1, &words("backup schedule a --daily 1"));
-    let error = wait("the schedule has run", || {
-        let last = cluster.json(1, &words("backup schedule"))["schedules"][0]["last"].clone();
-        last.is_object().then(|| last["error"].to_string())
-    });
-    assert!(error.contains("a sample of the repository"), "{error}");
+    cluster.run(1, &words("backup schedule a --every 1m --last 9"));
+    let run_after = |before: &Value| {
+        wait("the schedule has run", || {
+            let last = cluster.json(1, &words("backup schedule"))["schedules"][0]["last"].clone();
+            (last != *before).then_some(last)
+        })
+    };
+    let first = run_after(&Value::Null);
+    assert!(
+        first.to_string().contains("a sample of the repository"),
+        "{first}"
+    );
+
+    // The volume no longer has the data, so the next run cannot mend the damage, and must not hide it.
+    fill(&cluster, "a", "2");
+    let second = run_after(&first);
+    assert!(second.to_string().contains("older ones are damaged"), "{second}");
+    fill(&cluster, "a", "1");
     cluster.run(1, &words("backup run a"));
     cluster.run(1, &words("backup verify"));
 }

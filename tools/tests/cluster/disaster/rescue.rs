@@ -215,7 +215,12 @@ fn the_key_in_the_safe_stays_valid_until_the_new_one_is_stored() {
     cluster.run(1, &words("cluster rotate"));
     assert!(!into(&cluster, "/dev/full"));
     // The reader of a pipe may not have stored it.
-    fs::write(&new, cluster.run(1, &export)).unwrap();
+    let pipe = |cluster: &Cluster| {
+        let output = cluster.command(1, &export).output().unwrap();
+        assert!(!output.status.success());
+        fs::write(&new, output.stdout).unwrap();
+    };
+    pipe(&cluster);
     cluster.refuses(
         1,
         &["cluster", "recovery-key", "--confirm", &old],
@@ -226,6 +231,7 @@ fn the_key_in_the_safe_stays_valid_until_the_new_one_is_stored() {
     cluster.rescue(&[(1, &["--key", &old, "--yes"])]);
     cluster.come_back(&[1]);
 
+    pipe(&cluster);
     cluster.run(1, &["cluster", "recovery-key", "--confirm", &new]);
     let second = in_use(&cluster);
     assert!(second != first && !cluster.run(1, &["status"]).contains("cluster recovery-key"));

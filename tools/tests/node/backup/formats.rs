@@ -42,7 +42,9 @@ fn backups_of_both_formats_are_restored() {
     scene.restore(node, &names[0], "complete", "model");
 
     let (socket, out) = (scene.place.str("rest.sock"), scene.place.str("out"));
-    let restore = ["backup", "restore", &names[1], "--as", "rest", "--socket", &socket];
+    let restore = [
+        "backup", "restore", &names[1], "--as", "rest", "--socket", &socket,
+    ];
     let error = node.fails(&scene.with(&restore));
     assert!(error.contains("is incomplete"), "{error}");
     let salvaged = node.json(&scene.with(&[&restore[..], &["--salvage"]].concat()));

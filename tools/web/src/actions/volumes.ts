@@ -64,9 +64,9 @@ export const storageActions = () =>
   });
 
 /** The state in one word, with the trouble that `state` does not have. */
-export function stateOf({ state, unreadable, damage, unfinished }: Volume) {
+export function stateOf({ state, unreadable, damage, unfinished, restoring }: Volume) {
   if (unreadable) return 'unavailable';
-  if (unfinished) return 'unfinished';
+  if (unfinished || restoring) return 'unfinished';
   return damage && state === 'healthy' ? 'damaged' : state;
 }
 

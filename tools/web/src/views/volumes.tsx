@@ -170,9 +170,10 @@ export function VolumePage({ name }: { name: string }) {
         tone="warn"
         text={
           volume.unfinished &&
-          'Its import or restore is still running, or was killed. In that case delete it, and start again.'
+          'Its import or restore is still running, or was killed. In that case delete it, and start again. If it had finished, and the control state was restored since, keep it with `unibody volume salvage --acknowledge`.'
         }
       />
+      <Notice tone="warn" text={volume.restoring} />
       {(volume.unreadable || volume.damage) && <Salvage volume={volume} />}
       <Notice tone="bad" text={volume.reason !== volume.unreadable ? volume.reason : undefined} />
       <Notice tone="plain" text={layout?.notes.join('\n')} />
