@@ -87,10 +87,10 @@ impl Changes {
             weekly: self.weekly.unwrap_or(old.weekly),
             monthly: self.monthly.unwrap_or(old.monthly),
         };
-        if keep.is_empty() {
-            when = Timing::default();
-        } else if every.is_some() && when.every.is_none() && self.last.is_none() && keep.last == 0 {
+        if every.is_some() && when.every.is_none() && self.last.is_none() && keep.last == 0 {
             keep.last = LAST_DEFAULT;
+        } else if keep.is_empty() {
+            when = Timing::default();
         }
         // A time replaces an interval, and the other way round.
         if self.at.is_some() || every.is_some() {

@@ -146,7 +146,7 @@ fn a_schedule_finds_damage_in_the_repository() {
     fill(&cluster, "a", "1");
     cluster.run(1, &words("backup run a"));
     cluster.shell("pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack; dd if=/dev/zero of=$pack bs=1 count=64 seek=$(($(wc -c <$pack) / 2)) conv=notrunc");
-    cluster.run(1, &words("backup schedule a --every 1m --last 9"));
+    cluster.run(1, &words("backup schedule a --every 1m"));
     let run_after = |before: &Value| {
         wait("the schedule has run", || {
             let last = cluster.json(1, &words("backup schedule"))["schedules"][0]["last"].clone();
