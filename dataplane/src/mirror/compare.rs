@@ -2,7 +2,6 @@
 
 mod removed;
 
-pub(super) use self::removed::Survey;
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
 use crate::replica::Request;

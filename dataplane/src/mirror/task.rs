@@ -20,6 +20,16 @@ pub(super) const UNREADABLE_MS: u64 = 20_000;
 /// Most rounds of digests for one epoch of a region. Needing more indicates a persistent fault, and the resync is postponed.
 pub(super) const PASSES_MAX: u8 = 6;
 
+/// What lies beneath an epoch of a task's region: see `compare::removed`.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// That epoch, or zero.
+    pub(super) epoch: Version,
+    pub(super) is_running: bool,
+    /// For each extent and member, the highest version of its lower records.
+    pub(super) newest: Vec<[Version; VIEWS_MAX]>,
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stage {
     #[default]
@@ -175,7 +185,7 @@ pub(super) struct Task {
     pub(super) removals: Vec<(u8, Version)>,
     /// Epoch, slot and extent of the records that only an old copy has, or that were removed elsewhere, newest first.
     pub(super) leftovers: Vec<(Version, u8, u8)>,
-    pub(super) survey: super::compare::Survey,
+    pub(super) survey: Survey,
     /// A record stays with a bad block, as when a crash has interrupted its removal.
     pub(super) is_flawed: bool,
     /// The region needs another visit, and that has to verify it.

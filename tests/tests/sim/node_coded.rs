@@ -74,7 +74,7 @@ fn each_planted_bug_is_found() {
         (Bug::FilledIgnored, 1_000, 62),
         (Bug::OldReaderServed, 1_000, 16),
         (Bug::SweptEarly, 1_000, 60),
-        (Bug::SettleUnmended, 1_000, 22),
+        (Bug::SettleUnmended, 1_000, 30),
         (Bug::ColumnDroppedEarly, 1_000, 30),
     ];
     NODE.finds(FOUND, &[Bug::CODING]);

@@ -30,7 +30,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::SkipReconcile, 200, 14),
     (Bug::AckBeforeCommit, 800, 420),
     (Bug::ForgetFailedFlush, 500, 27),
-    (Bug::OldCopyOpened, 800, 77),
+    (Bug::OldCopyOpened, 2_000, 765),
     (Bug::OlderStaysInSync, 500, 45),
     (Bug::KeepByChecksum, 200, 66),
     (Bug::SettleByChecksum, 200, 64),

@@ -9,20 +9,9 @@
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::mirror::chunk::slots;
-use crate::mirror::plan::VIEWS_MAX;
-use crate::mirror::task::Task;
+use crate::mirror::task::{Survey, Task};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::ExtentDigest;
-
-/// What lies beneath an epoch of a task's region.
-#[derive(Debug, Default)]
-pub(in crate::mirror) struct Survey {
-    /// That epoch, or zero.
-    epoch: Version,
-    is_running: bool,
-    /// For each extent and member, the highest version of its lower records.
-    newest: Vec<[Version; VIEWS_MAX]>,
-}
 
 impl Task {
     /// The in-sync members that certainly have no record of an extent in the present epoch.

@@ -347,10 +347,9 @@ mod tests {
         }
         let ended = parse("v --daily 0").unwrap().changes.apply(keep, when);
         assert_eq!(ended.unwrap(), Default::default());
-        let without_count = parse("v --every 5m").unwrap().changes;
-        without_count
-            .apply(Retention::default(), Timing::default())
-            .unwrap_err();
+        let new = |line| (parse(line).unwrap().changes).apply(Retention::default(), Timing::default());
+        assert_eq!(new("v --every 5m").unwrap().0.last, LAST_DEFAULT);
+        new("v --every 5m --last 0").unwrap_err();
         for wrong in [
             "--daily 7",
             "--off",
