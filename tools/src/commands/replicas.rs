@@ -189,11 +189,15 @@ pub(crate) fn verify(args: VerifyArgs, out: Out) -> Result<ExitCode> {
         }
     }
     out.done("", &json!(summaries))?;
-    for volume in target
-        .volumes()?
-        .iter()
-        .filter(|volume| !args.no_wait && names.contains(&volume.name))
-    {
+    let mut volumes = target.volumes()?;
+    volumes.retain(|volume| !args.no_wait && names.contains(&volume.name));
+    let damage =
+        (volumes.iter()).filter_map(|one| Some(format!("volume {}: {}", one.name, one.damage.as_ref()?)));
+    let damage = Vec::from_iter(damage).join("\n");
+    if !damage.is_empty() {
+        return Ok(verdict(false, &damage));
+    }
+    for volume in &volumes {
         match volume
             .coded
             .as_ref()

@@ -124,10 +124,11 @@ fn a_damaged_standby_is_not_ready_until_it_has_mended_itself() {
     second.sync_standby("web");
     fs::rename(&repository, &away).unwrap();
     let had = lose_block(&second);
-    second.run(1, &words("volume verify a"));
+    second.run(1, &words("volume verify a --no-wait"));
     second.wait(1, "the scrub has found it", |status| {
         status["standbys"][0]["ready"] == false && damage(status) == ["a"]
     });
+    second.refuses(1, &words("volume verify a"), "without a valid copy");
     fs::rename(&away, &repository).unwrap();
     second.run(1, &words("standby sync web"));
     let status = second.status(1);
