@@ -318,6 +318,11 @@ pub fn from_file(path: &Path, vmm: Option<VmmKind>) -> anyhow::Result<(String, S
     Ok((spec.name, toml::to_string(&table)?))
 }
 
+/// Whether a definition says `protected = false`. One that only lacks the key may be from before the VM was protected.
+pub fn ends_protection(text: &str) -> bool {
+    toml::from_str::<toml::Table>(text).is_ok_and(|table| table.get("protected") == Some(&false.into()))
+}
+
 /// Parses a definition as users write it. Returns the same as [`Definition::to_json`].
 pub fn check(text: &str) -> Result<(VmNeeds, String), String> {
     let mut spec = VmSpec::parse_unplaced(text).map_err(|error| text::chain(&error))?;

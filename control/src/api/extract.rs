@@ -65,10 +65,22 @@ impl<T: DeserializeOwned + Serialize> FromRequest<Api> for JsonBody<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
+        let JsonAsSent(value, _) = JsonAsSent::from_request(request, api).await?;
+        Ok(JsonBody(value))
+    }
+}
+
+/// A JSON body and its bytes, which tell a missing key from one with the default value.
+pub(super) struct JsonAsSent<T>(pub(super) T, pub(super) Bytes);
+
+impl<T: DeserializeOwned + Serialize> FromRequest<Api> for JsonAsSent<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
         let (head, body) = request.into_parts();
         let body = read_bytes(Request::from_parts(head.clone(), body), api).await?;
         match Json::from_request(Request::from_parts(head, Body::from(body.clone())), api).await {
-            Ok(Json(value)) => check(&body, value).map(JsonBody),
+            Ok(Json(value)) => check(&body, value).map(|value| JsonAsSent(value, body)),
             Err(rejection) => Err(Failure(rejection.status(), rejection.body_text().into())),
         }
     }

@@ -4,11 +4,12 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use unibody_client::api::VmDefinition;
+use unibody_client::definition::ends_protection;
 use unibody_client::vm_control::NicLink;
 use unibody_state::{DefinitionDigest, EventKind, Replaces, Role};
 use unibody_vmm_adapter::VmSpec;
 
-use super::extract::{JsonBody, Making, Path};
+use super::extract::{JsonAsSent, JsonBody, Making, Path};
 use super::vm_process::eject;
 use super::vms::{check_names, check_protection, check_rights, define, extend_schedule, replaces};
 use super::{Api, Done};
@@ -45,10 +46,10 @@ pub(super) async fn set_vm_spec(
     who: Extension<Identity>,
     Path(name): Path<String>,
     headers: HeaderMap,
-    body: Result<JsonBody<VmSpec>, Failure>,
+    body: Result<JsonAsSent<VmSpec>, Failure>,
 ) -> Done {
     // As for TOML: the schema cannot tell all mistakes in a definition.
-    let JsonBody(spec) = body.map_err(|Failure(status, why)| {
+    let JsonAsSent(spec, sent) = body.map_err(|Failure(status, why)| {
         Failure(
             if status == StatusCode::UNPROCESSABLE_ENTITY {
                 StatusCode::BAD_REQUEST
@@ -75,7 +76,10 @@ pub(super) async fn set_vm_spec(
             format!("VM {name} is not as the request expects: read it again").into(),
         ));
     }
-    let definition = spec.to_toml().map_err(|error| bad_request(error.to_string()))?;
+    let mut definition = spec.to_toml().map_err(|error| bad_request(error.to_string()))?;
+    if serde_json::from_slice::<serde_json::Value>(&sent).is_ok_and(|sent| sent["protected"] == false) {
+        definition.insert_str(0, "protected = false\n");
+    }
     let replaces = expected
         .and(present)
         .and_then(|present| serde_json::from_str(present).ok());
@@ -114,7 +118,8 @@ pub(super) async fn define_vm(
     // A failover brings the definition that the other site has given the VM.
     if !matches!(&who.credential, Credential::Task(attempt) if state.running_task(attempt).is_some_and(|task| task.standby() == Some(&name)))
     {
-        check_protection(&api, state, (&needs, &definition), request.replaces.is_some())?;
+        let is_meant = request.replaces.is_some() || ends_protection(&request.definition);
+        check_protection(&api, state, (&needs, &definition), is_meant)?;
     }
     let has_own_tap = needs.nics.iter().any(|nic| matches!(nic.link, NicLink::Tap(_)));
     if has_own_tap && state.vms.get(&name).is_some_and(|vm| vm.limit.network != 0) {

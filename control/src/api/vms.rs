@@ -140,12 +140,12 @@ pub(super) fn check_open_to_operators(state: &Control, name: &str) -> Result<(),
     }
 }
 
-/// Refuses a definition that takes a disk from a protected VM. It may end the protection only if its author `has_read` the present one.
+/// Refuses a definition that takes a disk from a protected VM. It may end the protection only if that `is_meant`.
 pub(super) fn check_protection(
     api: &Api,
     state: &Control,
     (needs, definition): (&VmNeeds, &str),
-    has_read: bool,
+    is_meant: bool,
 ) -> Result<(), Failure> {
     let name = &needs.name;
     let Some(vm) = state.vms.get(name).filter(|vm| vm.labels.protected) else {
@@ -154,9 +154,9 @@ pub(super) fn check_protection(
     let off = format!("`unibody vm set {name} --protect off`");
     if !needs.labels.protected {
         let why = format!(
-            "VM {name} is protected, and this definition is not: add `protected = true` to it, or first run {off}"
+            "VM {name} is protected, and this definition does not say so: add `protected = true` to it, or `protected = false` to end that"
         );
-        return has_read.then_some(()).ok_or_else(|| conflict(why));
+        return is_meant.then_some(()).ok_or_else(|| conflict(why));
     }
     let disks = |definition: &str, volumes: &[String]| {
         let spec = api.host.spec_of(definition).unwrap_or_default();

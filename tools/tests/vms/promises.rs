@@ -39,8 +39,11 @@ fn a_protected_vm_keeps_its_data_and_events_say_what_has_changed() {
     ] {
         cluster.refuses(1, &words(line), "is protected");
     }
-    run(&define("same.toml"));
-    run("vm set db --protect off");
+    let (same, file) = (define("same.toml"), cluster.str("same.toml"));
+    run(&same);
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, text.replace("protected = true", "protected = false")).unwrap();
+    run(&same);
     run("vm remove-volume db data");
     run("volume resize data --size 8M");
     run("backup schedule db --daily 3 --at 02:00");
