@@ -7,7 +7,9 @@ export async function standby({ admin, cluster }) {
   await admin.go('vms/copy');
   await admin.choose('copy', 'Hand over');
   await admin.sees('As of');
+  await admin.go('vms/copy');
   await admin.seesState('Standby');
+  await admin.go('backups');
   await admin.choose('the standby copy', 'Set allowed lag', { 'Minutes of lag that raise an alert': '90' });
   assert.equal((await cluster.api('GET', '/v1/standbys/copy')).settings.lag_max, 5400);
   await admin.choose('the standby copy', 'Fail over', { 'Make sure': true, 'Type “copy” to confirm': 'copy' });
