@@ -46,6 +46,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two checks of the balance of disks.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long an older copy of a disk is awaited while its node is down. It has nothing to resync, and the node that has found it may be
+/// unable to take it until its replicas are elsewhere: that node's other disks can have got the same chunks meanwhile.
+const OLDER_WAIT: Duration = Duration::from_secs(60);
+
 /// How long a witness leads with nothing to do before it lets a server lead, which also runs backups and schedules.
 const WITNESS_LEADS: Duration = Duration::from_secs(20);
 
@@ -103,6 +107,8 @@ struct Memory {
     joined: BTreeMap<NodeId, Option<Instant>>,
     /// Since when a disk has been out of service although its node answers.
     missing_since: BTreeMap<Disk, Instant>,
+    /// Since when an older copy of a disk could have been opened.
+    older_since: BTreeMap<Disk, Instant>,
     /// When the balance of disks was last checked.
     balance_checked: Option<Instant>,
     moves: balancing::Window,
@@ -142,11 +148,19 @@ impl Memory {
         for &disk in &report.missing {
             self.missing_since.entry(disk).or_insert(now);
         }
+        // An emptied one keeps its record, without which it could not return.
+        let unopened = (state.disks.iter())
+            .filter(|(disk, record)| record.older.is_some() && state.has_replicas(disk.0));
+        let since = |(disk, _): (&Disk, _)| (*disk, self.older_since.get(disk).copied().unwrap_or(now));
+        self.older_since = unopened.map(since).collect();
+        let has_waited = |since: &BTreeMap<Disk, Instant>, disk: &Disk, wait| {
+            (since.get(disk)).is_some_and(|since| now.duration_since(*since) >= wait)
+        };
         let health = |disk: &Disk| nodes.get(&state.disks.get(disk)?.node);
         let lost = |disk: &&Disk| {
-            let since = self.missing_since.get(disk);
             health(disk) == Some(&NodeHealth::Out)
-                || since.is_some_and(|since| now.duration_since(*since) >= out_after)
+                || has_waited(&self.missing_since, disk, out_after)
+                || health(disk) == Some(&NodeHealth::Down) && has_waited(&self.older_since, disk, OLDER_WAIT)
         };
         // A node that has joined anew finds the copy while the disk still belongs to its former self.
         let is_away = |disk: Disk| report.missing.contains(&disk) || health(&disk) != Some(&NodeHealth::Up);
@@ -351,7 +365,7 @@ mod tests {
     mod ha;
 
     use unibody_dataplane::ids::DiskUuid;
-    use unibody_state::fixtures::state_with;
+    use unibody_state::fixtures::{create_volume, position, state_with};
 
     use super::*;
 
@@ -378,6 +392,32 @@ mod tests {
             "the disk is back, or its node does not answer"
         );
         assert!(!is_lost(1802, &[disk]));
+    }
+
+    #[test]
+    fn an_older_copy_that_does_not_come_into_service_is_not_awaited_for_long() {
+        let (disk, start) = (Disk(DiskUuid(1)), Instant::now());
+        let mut state = state_with([disk.0, DiskUuid(2)]);
+        state.apply_all([create_volume("v", vec![vec![disk.0, DiskUuid(2)]])]);
+        let mut memory = Memory::default();
+        let mut is_lost = |state: &State, after| {
+            let nodes = [(NodeId::LOCAL, NodeHealth::Down)].into();
+            let observed = memory.observe(state, nodes, DiskReport::default(), start + after, Duration::MAX);
+            observed.lost.contains(&disk)
+        };
+        assert!(!is_lost(&state, Duration::ZERO));
+        state.apply_all([
+            Command::UseFormat { format: 7 },
+            Command::DiskOlder(unibody_state::OlderDisk {
+                disk: disk.0,
+                boot: state.disks[&disk].boot,
+                found: position(1),
+                recorded: position(2),
+            }),
+        ]);
+        assert!(!is_lost(&state, OLDER_WAIT) && is_lost(&state, 2 * OLDER_WAIT));
+        state.apply_all([Command::DeleteVolume { name: "v".into() }]);
+        assert!(!is_lost(&state, 3 * OLDER_WAIT));
     }
 
     #[test]
