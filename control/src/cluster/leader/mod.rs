@@ -46,10 +46,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two checks of the balance of disks.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long an older copy of a disk is awaited while its node is down. It has nothing to resync, and the node that has found it may be
-/// unable to take it until its replicas are elsewhere: that node's other disks can have got the same chunks meanwhile.
-const OLDER_WAIT: Duration = Duration::from_secs(60);
-
 /// How long a witness leads with nothing to do before it lets a server lead, which also runs backups and schedules.
 const WITNESS_LEADS: Duration = Duration::from_secs(20);
 
@@ -107,8 +103,6 @@ struct Memory {
     joined: BTreeMap<NodeId, Option<Instant>>,
     /// Since when a disk has been out of service although its node answers.
     missing_since: BTreeMap<Disk, Instant>,
-    /// Since when an older copy of a disk could have been opened.
-    older_since: BTreeMap<Disk, Instant>,
     /// When the balance of disks was last checked.
     balance_checked: Option<Instant>,
     moves: balancing::Window,
@@ -127,6 +121,13 @@ impl Memory {
         let since = (!self.joined.is_empty()).then_some(now);
         let joined = |node| (node, self.joined.get(&node).copied().unwrap_or(since));
         self.joined = nodes.map(joined).collect();
+    }
+
+    /// Whether a node has joined so recently that it may be a machine whose former node still seems to answer. Its disks would then
+    /// be in two failure domains, and the balancer could give both the same chunk.
+    fn has_new_member(&self, now: Instant) -> bool {
+        let mut times = self.joined.values().flatten();
+        times.any(|at| now.duration_since(*at) < 2 * SUSPECT_AFTER)
     }
 
     /// For how long a silent node has certainly had no lease. The `lease_age` of one that has just joined is that of the term.
@@ -148,19 +149,11 @@ impl Memory {
         for &disk in &report.missing {
             self.missing_since.entry(disk).or_insert(now);
         }
-        // An emptied one keeps its record, without which it could not return.
-        let unopened = (state.disks.iter())
-            .filter(|(disk, record)| record.older.is_some() && state.has_replicas(disk.0));
-        let since = |(disk, _): (&Disk, _)| (*disk, self.older_since.get(disk).copied().unwrap_or(now));
-        self.older_since = unopened.map(since).collect();
-        let has_waited = |since: &BTreeMap<Disk, Instant>, disk: &Disk, wait| {
-            (since.get(disk)).is_some_and(|since| now.duration_since(*since) >= wait)
-        };
         let health = |disk: &Disk| nodes.get(&state.disks.get(disk)?.node);
         let lost = |disk: &&Disk| {
+            let since = self.missing_since.get(disk);
             health(disk) == Some(&NodeHealth::Out)
-                || has_waited(&self.missing_since, disk, out_after)
-                || health(disk) == Some(&NodeHealth::Down) && has_waited(&self.older_since, disk, OLDER_WAIT)
+                || since.is_some_and(|since| now.duration_since(*since) >= out_after)
         };
         // A node that has joined anew finds the copy while the disk still belongs to its former self.
         let is_away = |disk: Disk| report.missing.contains(&disk) || health(&disk) != Some(&NodeHealth::Up);
@@ -213,6 +206,7 @@ impl Memory {
         // Balancing would disturb what a drill measures.
         if !commands.is_empty()
             || view.state.running_drill().is_some()
+            || self.has_new_member(now)
             || self
                 .balance_checked
                 .is_some_and(|at| now.duration_since(at) < BALANCE_INTERVAL)
@@ -365,7 +359,7 @@ mod tests {
     mod ha;
 
     use unibody_dataplane::ids::DiskUuid;
-    use unibody_state::fixtures::{create_volume, position, state_with};
+    use unibody_state::fixtures::state_with;
 
     use super::*;
 
@@ -395,32 +389,6 @@ mod tests {
     }
 
     #[test]
-    fn an_older_copy_that_does_not_come_into_service_is_not_awaited_for_long() {
-        let (disk, start) = (Disk(DiskUuid(1)), Instant::now());
-        let mut state = state_with([disk.0, DiskUuid(2)]);
-        state.apply_all([create_volume("v", vec![vec![disk.0, DiskUuid(2)]])]);
-        let mut memory = Memory::default();
-        let mut is_lost = |state: &State, after| {
-            let nodes = [(NodeId::LOCAL, NodeHealth::Down)].into();
-            let observed = memory.observe(state, nodes, DiskReport::default(), start + after, Duration::MAX);
-            observed.lost.contains(&disk)
-        };
-        assert!(!is_lost(&state, Duration::ZERO));
-        state.apply_all([
-            Command::UseFormat { format: 7 },
-            Command::DiskOlder(unibody_state::OlderDisk {
-                disk: disk.0,
-                boot: state.disks[&disk].boot,
-                found: position(1),
-                recorded: position(2),
-            }),
-        ]);
-        assert!(!is_lost(&state, OLDER_WAIT) && is_lost(&state, 2 * OLDER_WAIT));
-        state.apply_all([Command::DeleteVolume { name: "v".into() }]);
-        assert!(!is_lost(&state, 3 * OLDER_WAIT));
-    }
-
-    #[test]
     fn a_node_that_joins_has_a_whole_lease_to_answer() {
         let (mut memory, start, term) = (Memory::default(), Instant::now(), Duration::from_secs(3600));
         let [old, new] = [1, 2].map(NodeId);
@@ -433,6 +401,7 @@ mod tests {
             memory.note_members([old, new].into_iter(), start + after);
             let lost = [old, new].map(|node| memory.without_lease(node, term, start + after) >= LEASE);
             assert_eq!(lost, [true, is_lost]);
+            assert_eq!(memory.has_new_member(start + after), after < 2 * SUSPECT_AFTER);
         }
     }
 }
