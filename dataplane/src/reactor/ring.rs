@@ -114,6 +114,9 @@ pub const FILES_MAX: u32 = 256;
 /// Spans of memory that can be registered with one ring, each at most 1 GiB.
 pub const SPANS_MAX: u32 = 64;
 const SPAN_BYTES_MAX: usize = 1 << 30;
+/// A registration takes at most one of so many shares of the limit for locked memory. All processes of a user share that limit, and
+/// since Linux 6.14 their rings count too: registrations that filled it would keep the next reactor from starting.
+const LOCKED_SHARES: usize = 128;
 /// Most kernel worker threads for blocking requests. It exceeds the number of such requests that a reactor can have.
 const WORKERS_MAX: u32 = 1 << 16;
 
@@ -182,7 +185,14 @@ impl Ring {
             .setup_defer_taskrun()
             .build(entries);
         let inner = deferred.or_else(|_| builder.build(entries));
-        Self::from_inner(inner.or_else(|_| IoUring::builder().setup_clamp().build(entries))?)
+        let inner = inner.or_else(|_| IoUring::builder().setup_clamp().build(entries));
+        Self::from_inner(inner.map_err(|why| match why.kind() {
+            io::ErrorKind::OutOfMemory => io::Error::new(
+                why.kind(),
+                "no memory for an io_uring: raise this user's limit for locked memory (`ulimit -l`)",
+            ),
+            _ => why,
+        })?)
     }
 
     /// A ring whose completions are polled from the device; it takes reads and writes on O_DIRECT files only.
@@ -430,7 +440,7 @@ impl Ring {
     }
 
     /// Registers private memory, so that direct I/O need not pin its pages each time. All of it becomes resident.
-    /// Returns false if the table is unsupported or full, or the locked-memory limit is reached; the memory is still
+    /// Returns false if the table is unsupported or full, or the limit for locked memory is low; the memory is still
     /// usable.
     ///
     /// # Safety
@@ -438,7 +448,8 @@ impl Ring {
     /// this process (not guest memory).
     pub unsafe fn register_memory(&mut self, base: *mut u8, bytes: usize) -> bool {
         let parts = bytes.div_ceil(SPAN_BYTES_MAX);
-        if self.spans.iter().filter(|span| span.bytes == 0).count() < parts {
+        let free = self.spans.iter().filter(|span| span.bytes == 0).count();
+        if free < parts || !may_lock(bytes.saturating_mul(LOCKED_SHARES)) {
             return false;
         }
         for part in 0..parts {
@@ -506,6 +517,16 @@ impl Ring {
 impl AsRawFd for Ring {
     fn as_raw_fd(&self) -> RawFd {
         self.inner.as_raw_fd()
+    }
+}
+
+/// Whether the limit for locked memory allows so many bytes, or does not apply to this process.
+fn may_lock(bytes: usize) -> bool {
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_LOCKED;
+    // SAFETY: the mapping is fresh, and nothing refers to it. It is inaccessible, so the kernel gives it no pages.
+    unsafe {
+        let at = libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_NONE, flags, -1, 0);
+        at != libc::MAP_FAILED && libc::munmap(at, bytes) == 0
     }
 }
 

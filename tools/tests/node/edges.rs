@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use super::common::{Node, Place, bench, fails, output, runs_in, serve, serve_stateless};
 
@@ -239,4 +239,27 @@ fn extreme_numbers_and_odd_names_are_handled() {
     // The node reads it again after a restart.
     let node = Node::start(&["--disk", &doubled, "--state", &state]);
     assert_eq!(node.terminate(), Some(0));
+}
+
+/// The rings of a user's other nodes need that memory too.
+#[test]
+fn a_node_leaves_a_low_limit_for_locked_memory_to_others() {
+    let limited = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-current-user", "prlimit", "--memlock=8388608"]);
+        command
+    };
+    if !limited().arg("true").status().is_ok_and(|end| end.success()) {
+        return unibody_harness::skip("no user namespace with 8 MiB of locked memory");
+    }
+    let place = Place::new();
+    let (state, disk) = (place.str("state"), place.disk("a.img", "256M"));
+    let mut command = limited();
+    command.arg(unibody_harness::program_path());
+    command.args(["serve", "--state", &state, "--disk", &disk]);
+    let (node, line) = Node::spawn_command(command, ["--state", &state]);
+    assert_eq!(line, "ready\n");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    let pinned = status.lines().find_map(|line| line.strip_prefix("VmPin:"));
+    assert_eq!(pinned.map(str::trim), Some("0 kB"));
 }
