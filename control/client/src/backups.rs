@@ -7,6 +7,10 @@ use utoipa::ToSchema;
 /// Says that a scheduled run could not prune beside another program. A process prints it, and a task's result has it as a key.
 pub const UNPRUNED: &str = "unpruned";
 
+/// Part of the error of a run that has made a whole backup. Such a run is not repeated before its next period: that would mend
+/// nothing, and its backups would displace those that the schedule keeps.
+pub const MADE: &str = "the backup was made, but";
+
 /// A run of a schedule that the leader gives to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

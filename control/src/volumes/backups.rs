@@ -13,7 +13,7 @@ mod tests;
 pub(crate) use scheduler::{SILENCE_MAX, Scheduler, Servers};
 use serde_json::{Value, json};
 use unibody_client::ancestry::Site;
-use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use unibody_client::backups::{BackupRequest, BackupSettings, MADE, NewBackupSchedule};
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{
     BackupCommand, BackupJob, BackupRule, BackupRun, BackupSchedule, Backups, Command, Refused,
@@ -82,7 +82,9 @@ fn is_due(schedule: &BackupSchedule, now: u64) -> bool {
     match &schedule.last {
         _ if schedule.paused => false,
         Some(last) if last.error.as_deref() == Some(FIRST_IS_LATE) => true,
-        Some(last) if last.error.is_some() => now.abs_diff(last.time) >= retry,
+        Some(last) if last.error.as_ref().is_some_and(|why| !why.contains(MADE)) => {
+            now.abs_diff(last.time) >= retry
+        }
         Some(last) => is_other_period(last.time),
         None if schedule.needs_since() => false,
         None => schedule.when.at.is_none() || schedule.since.is_some_and(is_other_period),

@@ -61,6 +61,16 @@ fn a_schedule_runs_once_in_its_shortest_period_and_again_after_a_failure() {
     assert!(is_due(1, Some((MONDAY, true)), MONDAY + RETRY_SECONDS));
 }
 
+#[test]
+fn a_failed_run_that_made_its_backup_waits_for_the_next_period() {
+    let last = json!({ "time": MONDAY, "error": format!("{MADE} older ones are damaged") });
+    let daily = backups(1, 1, last);
+    assert_eq!(
+        [86_399, 86_400].map(|later| due(&daily, MONDAY + later).count()),
+        [0, 1]
+    );
+}
+
 /// Three nodes, of which the first leads.
 struct World {
     state: State,

@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use anyhow::{Context, Result};
 use unibody_client::Target;
 use unibody_client::ancestry::Tree;
+use unibody_client::backups::MADE;
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{BackupJob, BackupSchedule};
 
@@ -17,7 +18,6 @@ use super::tracking;
 use super::verify::verify;
 use crate::caller::Caller;
 
-const NOT_FREED: &str = "the backup was made, but old ones keep their space";
 /// A schedule prunes at most once in this period. A prune reads the directories of all backups, and holds up all other runs.
 const PRUNES: Period = Period::Seconds(3600);
 /// The first run of a day reads this percentage of the new backup, and of an older one.
@@ -41,7 +41,11 @@ pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Resul
 pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Result<()> {
     caller.needs_cleanup();
     let pruned = open_known(target, location, caller).and_then(|repository| repository.prune());
-    pruned.map(drop).context(NOT_FREED)
+    pruned.map(drop).with_context(not_freed)
+}
+
+fn not_freed() -> String {
+    format!("{MADE} old ones keep their space")
 }
 
 /// Verifies and forgets the schedule's backups. Returns whether a prune had to be left out.
@@ -53,8 +57,8 @@ fn tend(
     caller: &Caller,
 ) -> Result<bool> {
     let BackupJob { name, vm, .. } = &schedule.job;
-    let site = tracking::site(target, Some(name)).context(NOT_FREED)?;
-    let catalog = tracking::catalog(repository, &site, name).context(NOT_FREED)?;
+    let site = tracking::site(target, Some(name)).with_context(not_freed)?;
+    let catalog = tracking::catalog(repository, &site, name).with_context(not_freed)?;
     let listed = catalog.listed.iter().find(|one| one.id == new.id);
     // The name may have gone to another VM since the run began.
     let Some(subject) = site
@@ -71,7 +75,7 @@ fn tend(
             .map(|one| catalog.backup(one)),
     );
     let times: Vec<_> = backups.iter().map(|backup| backup.label.time).collect();
-    let calendar = Calendar::new(&schedule.when).context(NOT_FREED)?;
+    let calendar = Calendar::new(&schedule.when).with_context(not_freed)?;
     let judged = backups
         .iter()
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
@@ -85,23 +89,25 @@ fn tend(
     };
     // Damage that a sample has found has left the index. So no data need be read to see which backups still lack it.
     if schedule.has_failed() && !others.is_empty() {
-        check(&others, 0).context(
-            "the backup was made, but older ones are damaged: save what you need of them, and run `unibody backup forget`",
-        )?;
+        check(&others, 0).with_context(|| {
+            format!(
+                "{MADE} older ones are damaged: save what you need of them, and run `unibody backup forget`"
+            )
+        })?;
     }
     if times.len() == 1 || is_first_of(Period::Day, &calendar, &times) {
         let random = RandomState::new();
         let other = others.iter().min_by_key(|backup| random.hash_one(&backup.id));
         let sample = Vec::from_iter([new].into_iter().chain(other).cloned());
-        check(&sample, SAMPLE_PERCENT)
-            .context("the backup was made, but a sample of the repository has failed its check")?;
+        // The new backup may share the damage, so this run is repeated.
+        check(&sample, SAMPLE_PERCENT).context("a sample of the repository has failed its check")?;
     }
-    let has_forgotten = forget(repository, &backups, kept).context(NOT_FREED)?;
+    let has_forgotten = forget(repository, &backups, kept).with_context(not_freed)?;
     let prunes = match schedule.when.every {
         Some(_) => is_first_of(PRUNES, &calendar, &times),
         None => has_forgotten,
     };
-    Ok(prunes && repository.prune().context(NOT_FREED)?.is_some())
+    Ok(prunes && repository.prune().with_context(not_freed)?.is_some())
 }
 
 /// Forgets the backups that are not kept, unless one is the last with data that a later one lacks. Returns whether there were any.

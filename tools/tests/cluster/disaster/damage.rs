@@ -163,7 +163,9 @@ fn a_schedule_finds_damage_in_the_repository() {
     // The volume no longer has the data, so the next run cannot mend the damage, and must not hide it.
     fill(&cluster, "a", "2");
     let second = run_after(&first);
+    let is_repeated = |run: &Value| !run.to_string().contains(unibody_client::backups::MADE);
     assert!(second.to_string().contains("older ones are damaged"), "{second}");
+    assert!(is_repeated(&first) && !is_repeated(&second));
     fill(&cluster, "a", "1");
     cluster.run(1, &words("backup run a"));
     cluster.run(1, &words("backup verify"));
