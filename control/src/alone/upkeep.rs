@@ -17,7 +17,7 @@ use super::Alone;
 use crate::agent::Cause;
 use crate::agent::disks::partners;
 use crate::cluster::leader::balancing;
-use crate::disks::Phase;
+use crate::disks::{OlderCopy, Phase};
 use crate::state_store::StateStore;
 
 /// How often the node checks whether an older copy can be rebuilt, or a replica can leave a full disk.
@@ -26,8 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The reason that the status shows to an operator. `alone` has the chunks for which the older copy has the only
 /// replica in service, and `newer` the disks with newer ones.
 fn reason(name: &str, alone: &BTreeMap<String, u64>, newer: &[String]) -> String {
-    let mut text =
-        "it is an older copy of itself, or damage has set it back; nothing on it was changed".to_owned();
+    let mut text = OlderCopy::REASON.to_owned();
     if alone.is_empty() {
         return text + ". Newer copies of everything on it are in service: it will be rebuilt from them";
     }

@@ -340,17 +340,9 @@ fn size(bytes: u64) -> String {
 
 /// A part of a path without its escapes.
 fn decoded(part: &str) -> String {
-    let mut pieces = part.split('%');
-    let mut bytes = Vec::from(pieces.next().unwrap_or_default());
-    for piece in pieces {
-        match (piece.split_at_checked(2))
-            .and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)))
-        {
-            Some((byte, rest)) => bytes.extend([byte].into_iter().chain(rest.bytes())),
-            None => bytes.extend("%".bytes().chain(piece.bytes())),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into()
+    percent_encoding::percent_decode_str(part)
+        .decode_utf8_lossy()
+        .into()
 }
 
 /// What a request asks for, in the words of the commands.

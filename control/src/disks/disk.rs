@@ -240,9 +240,7 @@ impl NodeDisk {
     /// Records that an older copy of the disk is in its place. Returns whether this copy was not known yet.
     pub(crate) fn mark_older(&mut self, uuid: DiskUuid, copy: OlderCopy, now: Instant) -> bool {
         let is_new = self.older != Some(copy);
-        self.phase = Phase::Failed(
-            "it is an older copy of itself, or damage has set it back; nothing on it was changed".into(),
-        );
+        self.phase = Phase::Failed(OlderCopy::REASON.into());
         (self.up, self._in_use) = (None, None);
         // The attempt that has just ended began when the retry was due.
         let began = self.retry_at.filter(|_| self.older.is_some()).unwrap_or(now);

@@ -133,6 +133,12 @@ pub(crate) struct OlderCopy {
     pub(crate) recorded: Position,
 }
 
+impl OlderCopy {
+    /// How the status begins to explain why such a disk is not used.
+    pub(crate) const REASON: &str =
+        "it is an older copy of itself, or damage has set it back; nothing on it was changed";
+}
+
 /// Whether the error is ENXIO, ENODEV or ENOMEDIUM.
 fn is_no_device(errno: i32) -> bool {
     matches!(errno, 6 | 19 | 123)

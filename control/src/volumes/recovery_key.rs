@@ -27,7 +27,8 @@ pub(crate) fn export(
     any_node.commit(Command::Keys(KeyCommand::Disks(Secret(draw()))))?;
     let state = any_node.state()?;
     let newest = RecoveryKey(state.keys.disks.clone());
-    if confirm.is_some_and(|stored| stored != newest.fingerprint()) {
+    let end = newest.fingerprint();
+    if confirm.is_some_and(|stored| stored != end) {
         return Err(
             "that is not the newest recovery key of this cluster, so nothing was changed: export it again"
                 .into(),
@@ -44,8 +45,8 @@ pub(crate) fn export(
         }))?;
     }
     Ok(ExportedKey {
-        replaces: fingerprint(&state).filter(|present| hold && *present != newest.fingerprint()),
-        fingerprint: newest.fingerprint(),
+        replaces: fingerprint(&state).filter(|present| hold && *present != end),
+        fingerprint: end,
         key: Secret(newest.to_string()),
     })
 }

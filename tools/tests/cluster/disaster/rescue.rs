@@ -216,7 +216,7 @@ fn the_key_in_the_safe_stays_valid_until_the_new_one_is_stored() {
     assert!(!into(&cluster, "/dev/full"));
     // The reader of a pipe may not have stored it.
     let pipe = |cluster: &Cluster| {
-        let output = cluster.command(1, &export).output().unwrap();
+        let output = cluster.command(1, &export).arg("--json").output().unwrap();
         assert!(!output.status.success());
         fs::write(&new, output.stdout).unwrap();
     };

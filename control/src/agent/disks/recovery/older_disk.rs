@@ -10,7 +10,7 @@ use unibody_dataplane::plane::DiskIndex;
 use unibody_state::{Disk, ReplicaState, State};
 
 use crate::agent::disks::{Disks, log_unused};
-use crate::disks::{DiskError, NodeDisk, Phase};
+use crate::disks::{DiskError, NodeDisk, OlderCopy, Phase};
 
 /// The other disks with in-sync replicas of the chunks that are in sync on `disk`, or with columns of its groups.
 pub(crate) fn partners(state: &State, disk: DiskUuid) -> Vec<Disk> {
@@ -67,8 +67,9 @@ fn reason(state: &State, disk: &NodeDisk) -> String {
         ),
     };
     format!(
-        "it is an older copy of itself, or damage has set it back; nothing on it was changed. {what}. If these are gone for good, `unibody disk return {} \
+        "{}. {what}. If these are gone for good, `unibody disk return {} \
          --older` accepts the old data: all later writes are lost",
+        OlderCopy::REASON,
         unibody_state::shell_word(&disk.name)
     )
 }
