@@ -7,6 +7,7 @@ use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibody_dataplane::mirror::Limits;
 use unibody_harness::each;
 use unibody_tests::sim::common::random::Random;
 
@@ -182,9 +183,13 @@ impl World {
     }
 
     /// Waits for what needs room. While a disk has too little, the operator deletes a volume from time to time.
-    pub(super) fn until_with_room(&mut self, what: &str, mut is: impl FnMut(&mut World) -> bool) {
+    pub(super) fn until_with_room(&mut self, what: &str, is: impl FnMut(&mut World) -> bool) {
+        assert!(self.watch_with_room(is), "{what}: not within {TIMEOUT:?}");
+    }
+
+    fn watch_with_room(&mut self, mut is: impl FnMut(&mut World) -> bool) -> bool {
         let mut since = Instant::now();
-        self.until(what, |w| {
+        self.watch(TIMEOUT, |w| {
             let is_done = is(w);
             if !is_done && since.elapsed() > Duration::from_secs(10) && w.is_fuller_than(w.site.shape.tight())
             {
@@ -192,7 +197,7 @@ impl World {
                 since = Instant::now();
             }
             is_done
-        });
+        })
     }
 
     /// Repeats a command that works only once, until it is accepted or its effect shows.
@@ -202,7 +207,7 @@ impl World {
 
     /// Waits until all nodes and disks are in service, and all volumes have their full redundancy.
     pub(super) fn heal(&mut self) {
-        self.until_with_room("everything heals", |w| {
+        let has_copies = |w: &mut World| {
             let (status, site, names) = (&w.status, &w.site, w.names());
             // Commands that have failed can leave volumes behind.
             for name in each(&status["volumes"]).map(|volume| text(&volume["name"])) {
@@ -220,9 +225,26 @@ impl World {
             };
             has_nodes
                 && w.has_all_disks()
-                && each(&status["volumes"])
-                    .all(|volume| volume["state"] == "healthy" && volume["in_sync"] == volume["replicas"])
-        });
+                && each(&status["volumes"]).all(|volume| volume["in_sync"] == volume["replicas"])
+        };
+        let unhealthy = |w: &World| {
+            Vec::from_iter(
+                each(&w.status["volumes"])
+                    .filter(|volume| volume["state"] != "healthy")
+                    .cloned(),
+            )
+        };
+        if self.watch_with_room(|w| has_copies(w) && unhealthy(w).is_empty()) {
+            return;
+        }
+        // A column's rebuild cannot tell a torn stripe from a rotten one, and waits for the old disk of that column.
+        let lacks_columns = |volume: &Value| volume["coded"]["columns_unbuilt"].as_u64() > Some(0);
+        let may_wait = has_copies(self) && unhealthy(self).iter().all(lacks_columns);
+        assert!(may_wait, "everything heals: not within {TIMEOUT:?}");
+        eprintln!("a column's rebuild may be waiting for its old disk");
+        let time = Duration::from_millis(Limits::default().away_ms);
+        let has_healed = self.watch(time, |w| has_copies(w) && unhealthy(w).is_empty());
+        assert!(has_healed, "the columns heal: not within another {time:?}");
     }
 
     pub(super) fn start_guests(&mut self) {
