@@ -87,6 +87,10 @@ pub(super) struct Site {
     pub(super) nodes: Vec<Node>,
     pub(super) disks: Vec<Disk>,
     pub(super) is_encrypted: bool,
+    /// A node was killed at some time in this run.
+    pub(super) has_crashed: bool,
+    /// A disk has left for good at some time in this run.
+    pub(super) has_lost_disk: bool,
     place: Place,
     names: Cell<usize>,
     begun: Instant,
@@ -100,6 +104,8 @@ impl Site {
             nodes: Vec::new(),
             disks: Vec::new(),
             is_encrypted,
+            has_crashed: false,
+            has_lost_disk: false,
             place: Place::new(),
             names: Cell::new(0),
             begun: Instant::now(),
@@ -368,6 +374,7 @@ impl Site {
     pub(super) fn signal(&mut self, name: &str, signal: Signal) {
         self.check_processes();
         self.note(format!("    {signal:?} to {name}"));
+        self.has_crashed |= signal == Signal::KILL;
         let node = self.node(name);
         node.process.as_ref().unwrap().signal(signal);
         node.is_frozen = signal == Signal::STOP;

@@ -239,7 +239,8 @@ impl World {
         }
         // A column's rebuild cannot tell a torn stripe from a rotten one, and waits for the old disk of that column.
         let lacks_columns = |volume: &Value| volume["coded"]["columns_unbuilt"].as_u64() > Some(0);
-        let may_wait = has_copies(self) && unhealthy(self).iter().all(lacks_columns);
+        let has_cause = self.site.has_crashed && self.site.has_lost_disk;
+        let may_wait = has_cause && has_copies(self) && unhealthy(self).iter().all(lacks_columns);
         assert!(may_wait, "everything heals: not within {TIMEOUT:?}");
         eprintln!("a column's rebuild may be waiting for its old disk");
         let time = Duration::from_millis(Limits::default().away_ms);

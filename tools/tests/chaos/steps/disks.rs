@@ -120,6 +120,7 @@ pub(super) fn replace(w: &mut World, disk: &Disk, id: &str, flag: &str) {
         "ssd"
     };
     w.site.disks.retain(|other| other.path != disk.path);
+    w.site.has_lost_disk = true;
     if w.site.shape.is_alone {
         let new = w.site.format(&disk.node, class);
         return w
