@@ -13,11 +13,12 @@
 //! These floors are fixed. A large backlog has a higher one, which follows from its deadline: the regions that are due by it begin
 //! whatever the rate is, and [`DueTurns`] only limits how many run at a time.
 
+mod reactor;
 mod shares;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(crate) use shares::Shares;
+pub use reactor::{Facts, Pacing, Volumes};
 
 use crate::ids::VolumeIndex;
 use crate::mirror::Allowance;
@@ -108,6 +109,22 @@ impl Baseline {
         let step = if is_new { 1.0 / 4.0 } else { 1.0 / 32.0 };
         self.us = (self.us * (1.0 + if us > self.us { step } else { -step / 99.0 })).max(1.0);
         false
+    }
+}
+
+/// What a reactor knows of a volume's guest.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Guest {
+    /// Of reads, and of writes.
+    baselines: [Baseline; 2],
+}
+
+impl Guest {
+    /// Counts a request that has ended: when, after how many microseconds, and whether it is a write.
+    #[inline]
+    pub fn count(&mut self, (_now_us, us, is_write): (u64, u64, bool), is_copied: bool, counts: &mut Counts) {
+        counts.requests += 1;
+        counts.slow += u64::from(self.baselines[usize::from(is_write)].is_slow(us, is_copied));
     }
 }
 

@@ -69,6 +69,11 @@ impl Directory {
         self.disk(*self.by_uuid.get(&uuid)?)
     }
 
+    /// The number of disks that volumes use.
+    pub(super) fn used(&self) -> usize {
+        self.users.len()
+    }
+
     pub(super) fn users(&self, uuid: DiskUuid) -> Vec<VolumeIndex> {
         self.users.get(&uuid).into_iter().flatten().copied().collect()
     }

@@ -8,7 +8,7 @@ use crate::gate::Gate;
 use crate::ids::{VOLUMES_MAX, Version, VolumeId, VolumeIndex};
 use crate::messages::{DiskUp, Pass, Removal, Verified};
 use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
-use crate::pace::Baseline;
+use crate::pace::Guest;
 
 use super::Shard;
 use super::cuts::Cuts;
@@ -39,8 +39,7 @@ pub(super) struct Volume {
     pub(super) stalls: Stalls,
     /// The cuts of snapshots that are not stable yet, and whom to tell.
     pub(super) stable_cuts: Vec<(Version, mpsc::Sender<()>)>,
-    /// The usual latency of reads and of writes.
-    pub(super) baselines: [Baseline; 2],
+    pub(super) guest: Guest,
     /// All of the volume's disks complete I/O synchronously, so reads may go directly to guest memory.
     pub(super) inline: bool,
     /// All of the volume's disks are null disks, so writes need not be copied.
@@ -112,7 +111,7 @@ impl Shard {
             cuts: Cuts::default(),
             stalls: Stalls::default(),
             stable_cuts: Vec::new(),
-            baselines: Default::default(),
+            guest: Guest::default(),
             inline: false,
             null: false,
             large: 0,

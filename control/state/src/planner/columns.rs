@@ -96,6 +96,12 @@ impl<'a> ColumnPlacer<'a> {
         }
     }
 
+    /// Lets it place more columns than fit into one round.
+    pub(super) fn without_limit(self) -> Self {
+        let limit = usize::MAX;
+        ColumnPlacer { limit, ..self }
+    }
+
     /// The commands for the homes that were chosen.
     pub fn commands(self) -> Vec<Command> {
         let command = |((name, scheme), homes): ((&String, _), _)| {
@@ -304,8 +310,7 @@ pub fn shifts(state: &State, observed: &ObservedState) -> Vec<Command> {
 
 /// The numbers of columns that would find a new home if a disk were emptied, and of those that would not.
 pub fn without(state: &State, observed: &ObservedState, disk: Disk) -> (usize, usize) {
-    let mut placer = ColumnPlacer::new(state, observed);
-    placer.limit = usize::MAX;
+    let mut placer = ColumnPlacer::new(state, observed).without_limit();
     let on_it = coded(state).filter(|name| {
         state.volumes[*name]
             .columns

@@ -11,6 +11,7 @@ pub mod classes;
 pub mod columns;
 pub mod copies;
 pub mod evacuate;
+pub mod forecast;
 pub mod headroom;
 pub mod hosts;
 pub mod load;

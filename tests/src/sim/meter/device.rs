@@ -23,6 +23,10 @@ pub struct Kind {
     block: u64,
     /// Operations that it works on at once.
     lanes: usize,
+    /// Nanoseconds for which a block that is read, or written, holds up all lanes.
+    shared: [u64; 2],
+    /// An I/O that continues the one before takes only the time of its transfer.
+    streams: bool,
 }
 
 impl Kind {
@@ -36,6 +40,15 @@ impl Kind {
         flush: Some((Self::STEP, 0)),
         block: 0,
         lanes: 0,
+        shared: [0; 2],
+        streams: false,
+    };
+    /// The same with 50 ms for a step.
+    pub const DELAYED: Kind = Kind {
+        read: 50_000,
+        write: 50_000,
+        flush: Some((50_000, 0)),
+        ..Self::EVEN
     };
     /// The same without a volatile cache.
     pub const EVEN_WITHOUT_CACHE: Kind = Kind {
@@ -50,6 +63,7 @@ impl Kind {
         flush: None,
         block: 1,
         lanes: 64,
+        ..Self::EVEN
     };
     /// A consumer SSD.
     pub const SSD: Kind = Kind {
@@ -59,6 +73,7 @@ impl Kind {
         flush: Some((2_000, 0)),
         block: 4,
         lanes: 16,
+        ..Self::EVEN
     };
     /// A hard disk. It seeks for the writes in its cache when it is flushed.
     pub const HDD: Kind = Kind {
@@ -68,7 +83,27 @@ impl Kind {
         flush: Some((4_000, 4_000)),
         block: 20,
         lanes: 1,
+        ..Self::EVEN
     };
+    /// [`Kind::NVME`] for large transfers: it reads 3 GB and writes 2 GB a second.
+    pub const STREAMING_NVME: Kind = Kind {
+        shared: [1_365, 2_048],
+        ..Self::NVME
+    };
+    /// [`Kind::HDD`] for large transfers: it moves 200 MB a second, and does not seek for adjacent blocks.
+    pub const STREAMING_HDD: Kind = Kind {
+        streams: true,
+        ..Self::HDD
+    };
+
+    /// The microseconds for which a busy device is occupied by a read of so many adjacent bytes, and by a write.
+    pub(super) fn us_for(&self, bytes: u64) -> [f64; 2] {
+        let blocks = bytes / BLOCK as u64;
+        [(self.read, self.shared[0]), (self.write, self.shared[1])].map(|(first, shared)| {
+            let in_lane = (first + blocks * self.block) as f64 / self.lanes as f64;
+            in_lane.max((blocks * shared) as f64 / 1e3)
+        })
+    }
 
     pub(super) fn has_cache(&self) -> bool {
         self.flush.is_some()
@@ -84,7 +119,15 @@ pub(super) struct Counts {
     pub(super) zeroed: u64,
     pub(super) flushes: u64,
     /// I/Os that have joined the one before.
-    pub(super) joined: u64,
+    joined: u64,
+    pub(super) bytes_read: u64,
+}
+
+impl Counts {
+    /// All operations, with adjacent extents joined.
+    pub(super) fn operations(self) -> u64 {
+        self.reads + self.writes + self.flushes - self.joined
+    }
 }
 
 /// The time, kind and offset of an I/O.
@@ -104,6 +147,13 @@ pub struct Device {
     open_run: Option<(Start, u32)>,
     /// The checksums of zeros.
     zero_crcs: [u32; 2],
+    /// Where the last read has ended, and the last write.
+    heads: [u64; 2],
+    /// When what the lanes share is free, nanoseconds.
+    shared: u64,
+    /// The end of the last I/O, and the time so far for which any was in flight.
+    idle: u64,
+    pub(super) busy: u64,
     pub(super) counts: Counts,
 }
 
@@ -118,6 +168,10 @@ impl Device {
             cached: Vec::new(),
             open_run: None,
             zero_crcs,
+            heads: [0; 2],
+            shared: 0,
+            idle: 0,
+            busy: 0,
             counts: Counts::default(),
         }
     }
@@ -148,57 +202,87 @@ impl Device {
         }
     }
 
+    pub(super) fn is_busy(&self, now: u64) -> bool {
+        self.idle >= now
+    }
+
+    /// The time of a read or write by itself.
+    fn transfer(&mut self, is_write: bool, offset: u64, len: u32) -> u64 {
+        let (kind, blocks) = (self.kind, u64::from(len) / BLOCK as u64);
+        let head = std::mem::replace(&mut self.heads[usize::from(is_write)], offset + u64::from(len));
+        match kind.streams && head == offset {
+            true => blocks * kind.block,
+            false => [kind.read, kind.write][usize::from(is_write)] + (blocks - 1) * kind.block,
+        }
+    }
+
     /// Carries out an I/O at once. Returns when it ends, and its completion.
     pub(super) fn run(&mut self, now: u64, token: Token, io: Io) -> (u64, Completion) {
         let (mut completion, kind) = (Completion::new(token, Ok(())), self.kind);
         self.join(now, &io);
-        let further = |len: u32| (u64::from(len) / BLOCK as u64 - 1) * kind.block;
-        let time = match io {
+        // Only data is summed, and that is zeros.
+        let sums = |crc_u| std::array::from_fn(|i| self.zero_crcs[Crc::at(crc_u, i) as usize]);
+        let (time, [read, written]) = match io {
             Io::Read {
                 offset,
                 len,
                 data,
-                crcs,
+                crcs: None,
             } => {
                 let mut bytes = vec![0; len as usize];
                 completion.result = self.read(offset, &mut bytes);
                 scatter(data, &bytes);
-                // Only data is summed, and that is zeros.
-                completion.crcs =
-                    std::array::from_fn(|i| self.zero_crcs[Crc::at(crcs.unwrap_or(0), i) as usize]);
-                self.counts.reads += 1;
-                kind.read + further(len)
+                (self.transfer(false, offset, len), [len, 0])
+            }
+            // The memory for data has nothing but zeros either.
+            Io::Read {
+                offset,
+                len,
+                crcs: Some(crc_u),
+                ..
+            }
+            | Io::Verify { offset, len, crc_u } => {
+                completion.crcs = sums(crc_u);
+                (self.transfer(false, offset, len), [len, 0])
             }
             Io::Write { offset, len, data } => {
                 completion.result = self.write(offset, &gather(data, len as usize));
-                self.counts.writes += 1;
                 self.counts.blocks += u64::from(len) / BLOCK as u64;
                 if kind.flush.is_some_and(|(_, seek)| seek > 0) {
                     self.cached.retain(|&end| end != offset);
                     self.cached.push(offset + u64::from(len));
                 }
-                kind.write + further(len)
+                (self.transfer(true, offset, len), [0, len])
             }
-            Io::WriteZeroes { len, .. } => {
-                self.counts.writes += 1;
+            Io::WriteZeroes { offset, len } => {
                 self.counts.zeroed += u64::from(len) / BLOCK as u64;
-                kind.write + further(len)
+                (self.transfer(true, offset, len), [0, len])
             }
             Io::Flush => {
                 self.counts.flushes += 1;
+                self.heads = [0; 2];
                 let (time, seek) = kind.flush.unwrap_or((kind.write, 0));
-                time + seek * std::mem::take(&mut self.cached).len() as u64
+                (
+                    time + seek * std::mem::take(&mut self.cached).len() as u64,
+                    [0; 2],
+                )
             }
             other => unreachable!("no load causes {other:?}"),
         };
+        self.counts.reads += u64::from(read > 0);
+        self.counts.writes += u64::from(written > 0);
+        self.counts.bytes_read += u64::from(read);
+        let shared = (u64::from(read) * kind.shared[0] + u64::from(written) * kind.shared[1]) / BLOCK as u64;
+        self.shared = self.shared.max(now * 1_000) + shared;
         // A flush holds up all else.
         let lanes = match (io, self.lanes.iter().zip(0..).min()) {
-            (_, None) => return (now + time, completion),
-            (Io::Flush, _) => &mut self.lanes[..],
+            (Io::Flush, _) | (_, None) => &mut self.lanes[..],
             (_, Some((_, lane))) => &mut self.lanes[lane..=lane],
         };
-        let end = lanes.iter().copied().fold(now, u64::max) + time;
+        let end = (lanes.iter().copied().fold(now, u64::max) + time).max(self.shared / 1_000);
         lanes.fill(end);
+        self.busy += end.saturating_sub(self.idle.max(now));
+        self.idle = self.idle.max(end);
         (end, completion)
     }
 }

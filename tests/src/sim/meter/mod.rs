@@ -3,6 +3,7 @@
 //! The volume has one block in each of evenly spaced extents, so that it fills the records of its disk. With one extent for
 //! each region, a small disk meets clean regions as often as one that is 16 times as large.
 
+pub mod cluster;
 mod coding;
 mod device;
 mod upkeep;
@@ -270,7 +271,7 @@ impl Meter {
             blocks: sum(|counts| counts.blocks),
             zeroed: sum(|counts| counts.zeroed),
             flushes: sum(|counts| counts.flushes),
-            operations: sum(|counts| counts.reads + counts.writes + counts.flushes - counts.joined),
+            operations: sum(device::Counts::operations),
             mean: each(total),
             longest,
         }
