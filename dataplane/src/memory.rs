@@ -111,6 +111,17 @@ impl Payload {
         assert_eq!(missing, 0, "a read's memory is as long as the read");
     }
 
+    /// Whether the first block is there, and is all zeros.
+    ///
+    /// # Safety
+    /// As for [`Payload::pieces`]. It is private memory, and nothing writes these bytes meanwhile.
+    pub(crate) unsafe fn is_zero_block(self) -> bool {
+        // SAFETY: the caller's promise. `contiguous` has checked the length.
+        unsafe {
+            (self.contiguous(BLOCK)).is_some_and(|block| *block.cast::<[u8; BLOCK]>().as_ref() == [0; BLOCK])
+        }
+    }
+
     /// The address of the first `len` bytes if they lie in one piece.
     ///
     /// # Safety

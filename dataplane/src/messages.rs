@@ -40,6 +40,8 @@ pub(crate) enum Message {
 pub(crate) enum Command {
     /// All nodes know disk format 3.
     Upgrade,
+    /// See [`Plane::set_out_after`](crate::plane::Plane::set_out_after), milliseconds.
+    OutAfter(u64),
     /// A disk has a volatile cache from now on.
     CacheAppeared(DiskIndex),
     AddDisk(DiskUp, DiskService, mpsc::Sender<io::Result<()>>),

@@ -3,7 +3,8 @@
 //! Each volume learns the p99 of its requests while nothing is copied: its [`Baseline`]. While anything is copied, its
 //! requests are counted, and those that take much longer than that. The counts of all volumes on all nodes are pooled
 //! ([`Pressure`]), because volumes are striped over all disks and so share them. Each reactor's [`Pacer`] lowers its rate
-//! while more than one request in a hundred is slow, and raises it otherwise. Without guests there is no limit.
+//! while more than one request in a hundred is slow, and raises it otherwise. Without guests there is no limit, and for a rebuild none beside idle
+//! guests either.
 //!
 //! No capacity of a disk or link is assumed. A floor keeps guests from stopping a rebuild.
 //!
@@ -15,32 +16,43 @@
 
 mod reactor;
 mod shares;
+mod width;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use reactor::{Facts, Pacing, Volumes};
+#[cfg(test)]
+pub(crate) use shares::Shares;
 
 use crate::ids::VolumeIndex;
-use crate::mirror::Allowance;
+use crate::mirror::{Allowance, TASKS_USUAL};
 
 /// A request is slow if it takes this many times the baseline, plus [`SLACK_US`]. That leaves room below 1.5.
 const SLOW: f32 = 1.3;
 /// Differences that no guest notices, microseconds.
 const SLACK_US: f32 = 20.0;
+/// A request with a lower baseline is quick: waiting for the transfer of a region would make it slow.
+const QUICK_US: f32 = 3_000.0;
 /// Requests from which a baseline is learned in large steps. They are not counted.
 const FIRST_REQUESTS: u32 = 2048;
 
-/// The rate of rebuilds that guests cannot lower, and the highest one beside guests, bytes per second.
+/// A request uses up so many microseconds of its guest's time, and twice its latency. The guest is *idle* until it has used
+/// [`IDLE_BURST_US`] more than has passed. So it may make 20 requests a second, or wait for half of the time, or have a burst of dozens.
+const REQUEST_US: u64 = 50_000;
+const IDLE_BURST_US: u64 = 3_000_000;
+
+/// The rate of rebuilds that guests cannot lower, and the highest one beside guests, bytes per second. Reactors that rebuild at the
+/// same time share the first (`width`).
 pub const FLOOR: u64 = 32 << 20;
 const CEILING: u64 = 4 << 30;
 /// A debt of this many bytes is never forgiven. It is about what one region costs.
 const DEBT: i64 = 4 << 20;
-/// Regions at a time without guests. Beside guests it is one, and another for each `TASK_RATE`.
-pub const TASKS_MAX: u16 = 16;
+/// Most regions at a time. Each takes about 1 MiB of memory. Beside guests it is one, and another for each `TASK_RATE`.
+const TASKS_MAX: u16 = 128;
 const TASK_RATE: u64 = 128 << 20;
-/// The allowance without guests.
+/// The allowance without guests, except for rebuilds (`width`).
 pub const UNPACED: Allowance = Allowance {
-    tasks: TASKS_MAX,
+    tasks: TASKS_USUAL,
     bytes: u64::MAX,
 };
 /// Further ones while the rate is not used up, as when the round trips of a region are slow.
@@ -117,14 +129,20 @@ impl Baseline {
 pub struct Guest {
     /// Of reads, and of writes.
     baselines: [Baseline; 2],
+    /// Until when its requests have used up its time.
+    used_until: u64,
 }
 
 impl Guest {
     /// Counts a request that has ended: when, after how many microseconds, and whether it is a write.
     #[inline]
-    pub fn count(&mut self, (_now_us, us, is_write): (u64, u64, bool), is_copied: bool, counts: &mut Counts) {
+    pub fn count(&mut self, (now_us, us, is_write): (u64, u64, bool), is_copied: bool, counts: &mut Counts) {
+        self.used_until = (self.used_until.max(now_us) + REQUEST_US + 2 * us).min(now_us + 2 * IDLE_BURST_US);
         counts.requests += 1;
-        counts.slow += u64::from(self.baselines[usize::from(is_write)].is_slow(us, is_copied));
+        counts.idle += u64::from(self.used_until < now_us + IDLE_BURST_US);
+        let baseline = &mut self.baselines[usize::from(is_write)];
+        counts.slow += u64::from(baseline.is_slow(us, is_copied));
+        counts.quick += u64::from(baseline.us < QUICK_US);
     }
 }
 
@@ -138,36 +156,60 @@ pub struct Counts {
     /// Ticks at which a disk was short of space.
     #[serde(default)]
     pub tight: u64,
+    /// The requests of idle guests.
+    #[serde(default)]
+    pub idle: u64,
+    /// The requests whose baseline is short.
+    #[serde(default)]
+    pub quick: u64,
+    /// What reactors had left to rebuild, times the milliseconds for which they had it.
+    #[serde(default)]
+    pub backlog: u64,
 }
 
 impl Counts {
-    /// What was counted since `earlier`. Nothing, if the counting has begun anew.
-    pub fn since(self, earlier: Counts) -> Counts {
-        Counts {
-            requests: self.requests.saturating_sub(earlier.requests),
-            slow: self.slow.saturating_sub(earlier.slow),
-            tight: self.tight.saturating_sub(earlier.tight),
-        }
-    }
-}
-
-#[derive(Debug, Default)]
-struct SharedCounts([AtomicU64; 3]);
-
-impl SharedCounts {
-    fn add(&self, counts: Counts) {
-        self.0[0].fetch_add(counts.requests, Ordering::Relaxed);
-        self.0[1].fetch_add(counts.slow, Ordering::Relaxed);
-        self.0[2].fetch_add(counts.tight, Ordering::Relaxed);
+    fn list(self) -> [u64; 6] {
+        [
+            self.requests,
+            self.slow,
+            self.tight,
+            self.idle,
+            self.quick,
+            self.backlog,
+        ]
     }
 
-    fn get(&self) -> Counts {
-        let [requests, slow, tight] = self.0.each_ref().map(|count| count.load(Ordering::Relaxed));
+    fn of([requests, slow, tight, idle, quick, backlog]: [u64; 6]) -> Self {
         Counts {
             requests,
             slow,
             tight,
+            idle,
+            quick,
+            backlog,
         }
+    }
+
+    /// What was counted since `earlier`. Nothing, if the counting has begun anew.
+    pub fn since(self, earlier: Counts) -> Counts {
+        Counts::of(std::array::from_fn(|n| {
+            self.list()[n].saturating_sub(earlier.list()[n])
+        }))
+    }
+}
+
+#[derive(Debug, Default)]
+struct SharedCounts([AtomicU64; 6]);
+
+impl SharedCounts {
+    fn add(&self, counts: Counts) {
+        for (sum, count) in self.0.iter().zip(counts.list()) {
+            sum.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    fn get(&self) -> Counts {
+        Counts::of(self.0.each_ref().map(|count| count.load(Ordering::Relaxed)))
     }
 }
 
@@ -217,6 +259,14 @@ pub struct Tick {
     pub has_backlog: bool,
     /// Whether all of that is sweeping that can wait.
     pub only_sweeps: bool,
+    /// What it has left to rebuild, weighted by the risk. Only its ratio to that of other reactors matters.
+    pub to_rebuild: u64,
+    /// Its tasks that have ended.
+    pub ended: u32,
+    /// The longest time for which a disk has not answered a volume with tasks, milliseconds.
+    pub silence: u64,
+    /// The disks that its volumes use.
+    pub disks: u16,
 }
 
 /// The rate at which one reactor copies.
@@ -231,8 +281,12 @@ pub struct Pacer {
     ticked: u64,
     /// The time and the pooled counts at the last change of the rate, and the bytes copied since.
     step: (u64, Counts, u64),
-    /// The last values seen of the pooled requests and of the signs of copying, each with the time until which it counts.
-    guests: (u64, u64),
+    /// The pooled counts at the last tick, and until when guests count as active.
+    seen: Counts,
+    guests_until: u64,
+    are_quick: bool,
+    width: width::Width,
+    /// The last value seen of the signs of copying, with the time until which it counts.
     copies: (u64, u64),
     /// The same for the signs that a disk is short of space. Work that is urgent by itself extends the time, too.
     urgent: (u64, u64),
@@ -249,21 +303,43 @@ impl Pacer {
         self.ticked < self.copies.1
     }
 
+    /// Whether there are guests that the transfer of a whole region would slow down.
+    pub fn is_gentle(&self) -> bool {
+        self.are_quick && self.ticked < self.guests_until
+    }
+
+    /// Whether guests hold the rate down.
+    pub fn is_yielding(&self) -> bool {
+        self.rate > 0 && !self.is_starting && self.ticked < self.guests_until
+    }
+
     /// Returns what the reactor may copy until its next tick.
     pub fn tick(&mut self, pressure: &Pressure, tick: Tick) -> Allowance {
         let Tick { now, spent, .. } = tick;
         let passed = now - std::mem::replace(&mut self.ticked, now);
-        if tick.counts != Counts::default() {
-            pressure.here.add(tick.counts);
-            pressure.pooled.add(tick.counts);
+        let counts = Counts {
+            backlog: tick.to_rebuild * passed.min(100),
+            ..tick.counts
+        };
+        if counts != Counts::default() {
+            pressure.here.add(counts);
+            pressure.pooled.add(counts);
         }
         let pooled = pressure.pooled.get();
+        let new = pooled.since(std::mem::replace(&mut self.seen, pooled));
+        let width = self.width.tick(passed, (counts.backlog, new.backlog), &tick);
+        // Only work that can wait yields to idle guests.
+        let is_rebuild = tick.to_rebuild > 0;
+        if new.requests > if is_rebuild { new.idle } else { 0 } {
+            self.guests_until = self.guests_until.max(now + HOLD_MS);
+            self.are_quick = 2 * new.quick > new.requests;
+        }
+        self.are_quick &= now < self.guests_until;
         let hold = |seen: &mut (u64, u64), value| {
             if seen.0 != value {
                 *seen = (value, now + HOLD_MS);
             }
         };
-        hold(&mut self.guests, pooled.requests);
         hold(&mut self.urgent, pooled.tight);
         hold(&mut self.copies, pressure.copies.load(Ordering::Relaxed));
         if !tick.has_backlog {
@@ -276,19 +352,22 @@ impl Pacer {
             self.urgent.1 = self.urgent.1.max(now + HOLD_MS);
         }
         let is_patient = now >= self.urgent.1;
-        let urgency = if is_patient { PATIENT } else { URGENT };
+        let mut urgency = if is_patient { PATIENT } else { URGENT };
+        if is_rebuild {
+            urgency.floor = self.width.floor(tick.disks);
+        }
         let is_first = self.rate == 0;
         if std::mem::replace(&mut self.is_patient, is_patient) != is_patient || is_first {
             (self.rate, self.is_starting) = (2 * urgency.floor, true);
             (self.balance, self.step) = (0, (now, pooled, 0));
         }
         // A rate that guests have never lowered needs no new baseline.
-        if tick.second < REST_S && now < self.guests.1 && (!self.is_starting || is_patient) {
+        if tick.second < REST_S && now < self.guests_until && (!self.is_starting || is_patient) {
             // Other nodes report nothing meanwhile.
             if !is_patient {
                 self.urgent.1 = now + ANNOUNCE_MS + HOLD_MS;
             }
-            (self.guests.1, self.resumes) = (now + ANNOUNCE_MS + HOLD_MS, now + ANNOUNCE_MS);
+            (self.guests_until, self.resumes) = (now + ANNOUNCE_MS + HOLD_MS, now + ANNOUNCE_MS);
             return Allowance::default();
         }
         pressure.copies_here.fetch_add(1, Ordering::Relaxed);
@@ -299,11 +378,15 @@ impl Pacer {
             return Allowance::default();
         }
         if is_first {
-            self.guests.1 = self.guests.1.max(now + FIRST_COUNTS_MS);
+            self.guests_until = self.guests_until.max(now + FIRST_COUNTS_MS);
         }
-        if now >= self.guests.1 {
+        let most = if is_rebuild { width } else { TASKS_USUAL };
+        if now >= self.guests_until {
             (self.balance, self.step) = (0, (now, pooled, 0));
-            return UNPACED;
+            return Allowance {
+                tasks: most,
+                ..UNPACED
+            };
         }
         self.step.2 += spent;
         self.change_rate(now, pooled, urgency);
@@ -312,7 +395,7 @@ impl Pacer {
         self.balance = (self.balance - spent as i64 + earned).clamp(-DEBT.max(rate / 2), rate / 10);
         let extra = if self.balance == rate / 10 { EXTRA_TASKS } else { 0 };
         Allowance {
-            tasks: (1 + extra + self.rate / TASK_RATE).min(TASKS_MAX.into()) as u16,
+            tasks: (1 + extra + self.rate / TASK_RATE).min(most.into()) as u16,
             bytes: self.balance.max(0) as u64,
         }
     }

@@ -78,6 +78,28 @@ pub enum Bug {
     AckBeforeCommit,
     /// Mirror: a write is acknowledged when the first replica has it.
     AckAtFirst,
+    /// Summary: it counts for a region that was written after it was asked for.
+    SummaryIgnoresWrite,
+    /// Summary: it counts for a region in which a write was in flight when it was asked for.
+    SummaryDuringWrite,
+    /// Summary: it counts for a region that a task has changed meanwhile.
+    SummaryIgnoresTask,
+    /// Summary: it counts for a region that needs a resync or a verification.
+    SummarySkipsCheck,
+    /// Summary: it counts for a replica that was dropped as rotten.
+    SummarySkipsRotten,
+    /// Summary: it does not name the regions in doubt.
+    SummaryHidesDoubt,
+    /// Summary: it does not name the regions that were given up.
+    SummaryHidesGivenUp,
+    /// Summary: records with other versions have the same hash.
+    SummaryWithoutVersions,
+    /// Summary: it leaves out the records above epoch zero.
+    SummaryOfEpochZero,
+    /// Summary: a region without records on the source is skipped, whatever the rebuilding replica has there.
+    MapOfSourceOnly,
+    /// Mirror: a rebuild gives a block up while the old copy is away.
+    LostBeforeOldCopy,
     /// Mirror: the owner begins without sealing.
     SkipSeal,
     /// Mirror: reads do not wait for writes of the same blocks.
@@ -329,6 +351,19 @@ impl Bug {
     ];
     /// The bugs in restored states.
     pub const RESTORED: &'static [Bug] = &[Bug::MismatchIgnored, Bug::DropUnstamped];
+    /// The bugs in summaries.
+    pub const SUMMARY: &'static [Bug] = &[
+        Bug::SummaryIgnoresWrite,
+        Bug::SummaryDuringWrite,
+        Bug::SummaryIgnoresTask,
+        Bug::SummarySkipsCheck,
+        Bug::SummarySkipsRotten,
+        Bug::SummaryHidesDoubt,
+        Bug::SummaryHidesGivenUp,
+        Bug::SummaryWithoutVersions,
+        Bug::SummaryOfEpochZero,
+        Bug::MapOfSourceOnly,
+    ];
     /// The bugs in salvage.
     pub const SALVAGE: &'static [Bug] = &[Bug::WithheldServed];
     /// The bugs in erasure coding.

@@ -2,6 +2,7 @@
 //!
 //! The same messages go to a store on this reactor, through a mailbox to one on another, and (in a cluster) over the
 //! wire. Every request touches at most one extent, or one region for a digest; the mirror splits larger ones.
+//! Maps and summaries are about a chunk.
 //!
 //! Obligations of a replica:
 //! * A request of a generation below the one it was sealed with is refused (`Status::StaleGeneration`), and so is one
@@ -25,7 +26,7 @@ use crate::checksum::Crc;
 use crate::history::Epochs;
 use crate::ids::{
     BLOCKS_PER_EXTENT, BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, PowerId,
-    Version, VolumeId,
+    REGIONS_PER_CHUNK, Version, VolumeId,
 };
 use crate::memory::Payload;
 
@@ -264,7 +265,7 @@ pub enum Request {
     /// Confirm that the replica is still sealed with the header's generation. An owner whose lease may have expired
     /// completes a read only after all required replicas have confirmed.
     Confirm,
-    /// Return the digest of a region. With `verify`, or if the region is in doubt, every valid block is read and
+    /// Return the digest of a region. With `verify`, or if the region is in doubt since an earlier boot, every valid block is read and
     /// checked.
     Digest {
         /// The replica.
@@ -293,7 +294,8 @@ pub enum Request {
         image: ExtentImage,
         /// Blocks whose data is sent.
         write: BlockMask,
-        /// A buffer for a whole extent, with block `i` at byte `i * 4096`. Only blocks in `write` are used.
+        /// A buffer for a whole extent, with block `i` at byte `i * 4096`. Only blocks in `write` count. If the others are zeros,
+        /// a store may write it all.
         data: Payload,
     },
     /// Atomically replace the records of `epoch` and `older` with `image`, in `epoch` and in the slot of `older`. If the two epochs
@@ -334,6 +336,13 @@ pub enum Request {
     },
     /// Name the regions that have records. No data is read. Answer: `Reply::Map`.
     Map(ChunkRef),
+    /// Hash the records of each region. No data is read. Answer: `Reply::Summary`, or `Reply::Map` from a node of release 0.4.
+    Summary {
+        /// The replica.
+        chunk: ChunkRef,
+        /// The first region.
+        first: u8,
+    },
     /// Durably refuse the reads of clones that know a configuration below this one: they may not know the columns. A replica is
     /// guarded before it sheds, and a column once it is built.
     Guard {
@@ -420,6 +429,33 @@ pub struct Held {
     pub suspect: bool,
 }
 
+/// The records of a replica's regions, from the first one that was asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The region after the last one. A summary ends early if it would take long, but has at least one.
+    pub end: u8,
+    /// The regions that need a digest whatever their hash is: they are in doubt, given up, or have zeros that a sweep may free.
+    pub unsure: u64,
+    /// For each region, a BLAKE3 hash of its records in all epochs, with their versions. Zeros if it has none.
+    pub hashes: [[u8; 32]; REGIONS_PER_CHUNK],
+}
+
+impl Default for Summary {
+    fn default() -> Self {
+        Summary {
+            end: 0,
+            unsure: 0,
+            hashes: [[0; 32]; REGIONS_PER_CHUNK],
+        }
+    }
+}
+
+/// Whether an extent with these valid blocks is copied as a whole, with zeros in its holes. One large transfer costs a device less
+/// than three small ones.
+pub(crate) fn is_scattered(valid: BlockMask) -> bool {
+    (valid & !(valid << 1)).count_ones() > 2
+}
+
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -450,7 +486,7 @@ pub enum Reply {
     },
     /// To `Digest`.
     Digest {
-        /// The replica had the region in doubt (and so verified it).
+        /// The replica had the region in doubt.
         in_doubt: bool,
         /// The region is given up, see [`Request::GiveUp`].
         given_up: bool,
@@ -468,7 +504,11 @@ pub enum Reply {
         records: u64,
         /// Those in doubt.
         in_doubt: u64,
+        /// The number of records. Zero from a node that does not tell it.
+        extents: u32,
     },
+    /// To `Summary`.
+    Summary(Box<Summary>),
     /// To `Room`.
     Room {
         /// The free slots.

@@ -20,6 +20,8 @@ pub struct ShardStatus {
     pub volumes: Vec<(VolumeIndex, MirrorStatus)>,
     /// Its ends of links.
     pub links: Vec<LinkStatus>,
+    /// Whether guests hold its background work down.
+    pub is_yielding: bool,
 }
 
 /// Counters of one reactor.

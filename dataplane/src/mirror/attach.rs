@@ -171,6 +171,7 @@ impl Mirror {
                 SlotState::Rebuilding => {
                     tally.rebuilding += 1;
                     tally.unequal += u64::BITS as u16;
+                    tally.extents += crate::ids::EXTENTS_PER_CHUNK as u16;
                 }
             }
         }

@@ -140,7 +140,7 @@ impl Mirror {
             self.agenda.put_off.remove(c);
             self.agenda.put_off.go_to(c + 1);
             self.load(c);
-            self.chunks[c as usize].starved = 0;
+            self.chunks[c as usize].starved &= self.resting_regions(c);
             let none = self.chunks[c as usize].readable() == 0;
             // The chunk was never written and no disk had room for it. A disk may have room by now.
             let anew = none && self.is_fresh(c);

@@ -106,10 +106,10 @@ impl Mirror {
     /// Counts a new task towards its deadline.
     pub(super) fn count_begun(&mut self, work: Work) {
         let chore = match work {
-            Work::Rebuild => Chore::Rebuild,
+            Work::Rebuild | Work::Summary => Chore::Rebuild,
             Work::Sweep(_) => Chore::Merge,
             Work::Code(_) => Chore::Code,
-            Work::Resync | Work::Hash | Work::Verify => return,
+            Work::Resync | Work::Map | Work::Hash | Work::Verify => return,
         };
         self.deadlines[chore as usize].begin();
     }

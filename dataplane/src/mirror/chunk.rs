@@ -4,7 +4,7 @@
 //! `i`.
 
 use crate::config::{SLOTS_MAX, SlotPast, SlotState};
-use crate::ids::{BootId, PowerId};
+use crate::ids::{BootId, EXTENTS_PER_REGION, PowerId};
 use crate::planted::{self, Bug};
 
 use super::tally::Tally;
@@ -170,6 +170,33 @@ impl Slot {
     }
 }
 
+/// The search for regions that the rebuilding replicas of a chunk already have (`summary`).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Shortcut {
+    pub(super) needs_map: bool,
+    /// Regions that have records on both sides, and no summary yet.
+    pub(super) to_summarise: u64,
+    /// A task waits for maps or summaries. No write and no other task has reached these regions since it asked.
+    pub(super) is_asked: bool,
+    pub(super) untouched: u64,
+    /// Regions whose bad block has waited for an old copy. They are verified when the next replica begins, since their records are equal.
+    pub(super) flawed: u64,
+    /// The regions with records on an in-sync replica, and the number of its records, by its last map.
+    pub(super) stored: Option<(u64, u32)>,
+}
+
+impl Shortcut {
+    /// An estimate of the records in these regions.
+    fn extents_in(&self, regions: u64) -> u32 {
+        match self.stored {
+            Some((records, extents @ 1..)) => {
+                extents.saturating_mul((records & regions).count_ones()) / records.count_ones().max(1)
+            }
+            _ => regions.count_ones() * EXTENTS_PER_REGION as u32,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chunk {
     pub(super) slots: [Slot; SLOTS_MAX],
@@ -182,7 +209,7 @@ pub(super) struct Chunk {
     pub(super) intact: u64,
     /// Regions locked by a resync task.
     pub(super) locked: u64,
-    /// Regions whose resync has found no room on the last replica since the last retry.
+    /// Regions whose resync waits for a retry: it has found no room on the last replica, or needs an old copy (`repair`).
     pub(super) starved: u64,
     /// Regions to be verified, and regions to be compared in the background.
     pub(super) check: u64,
@@ -191,6 +218,7 @@ pub(super) struct Chunk {
     pub(super) thorough: u64,
     /// Regions that were given up, among those that this owner has compared.
     pub(super) given_up: u64,
+    pub(super) shortcut: Shortcut,
     /// Number of pieces that are in flight or have outstanding requests.
     pub(super) pieces: u32,
     /// Number of direct reads in flight.
@@ -326,7 +354,7 @@ impl Chunk {
 
     /// The chunk's contribution to the volume's counts.
     pub(super) fn tally(&self) -> Tally<u16> {
-        let mut tally = Tally::default();
+        let mut tally = Tally::<u16>::default();
         for slot in self.slots.iter().filter(|slot| slot.used) {
             match slot.state {
                 SlotState::InSync if slot.lost == ReplicaFault::No => tally.in_sync += 1,
@@ -335,6 +363,12 @@ impl Chunk {
                 SlotState::Rebuilding => {
                     tally.rebuilding += 1;
                     tally.unequal += (!slot.clean).count_ones() as u16;
+                    let extents = self
+                        .shortcut
+                        .extents_in(!slot.clean)
+                        .try_into()
+                        .unwrap_or(u16::MAX);
+                    tally.extents = tally.extents.saturating_add(extents);
                 }
             }
         }

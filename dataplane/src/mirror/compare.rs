@@ -146,9 +146,8 @@ impl Mirror {
             let (c, region) = (task.chunk, task.region);
             self.unsettle(c, region);
         }
-        for e in 0..EXTENTS_PER_REGION {
-            self.copy_extent(t, e, out);
-        }
+        self.tasks[t].next_extent = 0;
+        self.copy_extents(t, out);
     }
 
     /// Marks the region's unknown blocks as lost on `members`. With `undo`, removes the mark because none is unknown

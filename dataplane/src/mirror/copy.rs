@@ -2,14 +2,42 @@
 //! digests, and installed.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
-use crate::replica::{Request, Span, View};
+use crate::replica::{Request, Span, View, is_scattered};
 
 use super::plan::Source;
 use super::requests::Step;
-use super::{Effect, Mirror};
+use super::task::Work;
+use super::{Chore, Effect, Mirror};
+
+/// A task that copies gently sends all that is left after this time, since it locks its region and its disks are slow.
+const GENTLE_MS: u64 = 100;
 
 impl Mirror {
-    pub(super) fn copy_extent(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+    /// Has rebuilds copy one extent at a time, instead of a region. On a link or a fast disk, a guest's request would wait for a whole
+    /// region many times as long as it usually takes.
+    pub fn copy_gently(&mut self, is_gentle: bool) {
+        self.sync_queue.is_gentle = is_gentle;
+    }
+
+    /// Whether rebuilds copy gently now. One that is late does not.
+    pub(super) fn is_gentle(&self) -> bool {
+        self.sync_queue.is_gentle && !self.deadlines[Chore::Rebuild as usize].status().is_hurried
+    }
+
+    /// Begins to copy the next planned extent, or all of them.
+    pub(super) fn copy_extents(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &self.tasks[t];
+        let is_gentle = self.is_gentle()
+            && task.work == Work::Rebuild
+            && self.now < task.began + GENTLE_MS
+            && !self.conflicts.is_region_wanted(task.chunk, task.region);
+        while self.tasks[t].next_extent < EXTENTS_PER_REGION && !(is_gentle && self.tasks[t].waiting()) {
+            self.tasks[t].next_extent += 1;
+            self.copy_extent(t, self.tasks[t].next_extent - 1, out);
+        }
+    }
+
+    fn copy_extent(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
         let plan = self.tasks[t].plans[e];
         if plan.install.iter().all(Option::is_none) {
             return;
@@ -24,6 +52,21 @@ impl Mirror {
             .flatten()
             .fold(0, |all: BlockMask, blocks| all | blocks);
         self.tasks[t].reads_left[e] = 0;
+        let mut sources = plan.source.iter().filter(|&&source| source != Source::None);
+        if let Some(&source @ Source::Good(slot)) = sources.next()
+            && sources.all(|&other| other == source)
+            && is_scattered(wanted)
+            && wanted == plan.image.valid
+        {
+            return self.read_run(
+                t,
+                e,
+                (0, BLOCKS_PER_EXTENT as u8),
+                (slot, self.tasks[t].view()),
+                false,
+                out,
+            );
+        }
         let mut b = 0;
         while b < BLOCKS_PER_EXTENT {
             if wanted >> b & 1 == 0 || plan.source[b] == Source::Given {
@@ -106,6 +149,12 @@ impl Mirror {
         task.reads_left[e] -= 1;
         let plan = &task.plans[e];
         for (b, crc) in crcs.iter().enumerate().skip(first.into()).take(count.into()) {
+            if plan.source[b] == Source::None {
+                // A hole that was read with the rest. With zeros there, a store can write the extent at once.
+                let memory = task.memory.as_mut().expect("a task that has read has memory");
+                memory.bytes_mut(e * BLOCKS_PER_EXTENT + b, 1).fill(0);
+                continue;
+            }
             let raw = plan.source[b] == Source::Raw(slot);
             let wrong = holes >> b & 1 != 0 || bad >> b & 1 != 0 && !raw || *crc != plan.image.crcs[b];
             task.surprised |= wrong;

@@ -84,6 +84,8 @@ pub(super) struct Disk {
     pub(super) out: u32,
     /// Number of direct reads in flight.
     pub(super) direct: u32,
+    /// The paced tasks and jobs that read from it, and that wrote to it, when `spread` last counted them.
+    pub(super) tasks: [u16; 2],
     /// The time from which the timeout of outstanding requests runs.
     pub(super) progress: u64,
     /// The latest send time of any answered request.
@@ -142,6 +144,7 @@ impl Disk {
             near: true,
             out: 0,
             direct: 0,
+            tasks: [0; 2],
             progress: 0,
             answered: 0,
             changed: 0,

@@ -46,6 +46,8 @@ pub struct Limits {
     pub keep_zeros_ms: u64,
     /// Blocks that cannot be decoded wait so long for a column that is away and being replaced.
     pub away_ms: u64,
+    /// The same for blocks that cannot be copied to a new replica, while the old copy is away.
+    pub old_copy_ms: u64,
     /// A region is cold after this time at the latest, whatever its volume asks for.
     pub cold_ms: u64,
     /// Whether disks get the volume's stamp, which raises them to format 5.
@@ -71,6 +73,7 @@ impl Default for Limits {
             ripen_ms: 5_000,
             keep_zeros_ms: 5_000,
             away_ms: 600_000,
+            old_copy_ms: 0,
             cold_ms: u64::MAX,
             stamps: true,
             versions: 1 << (Version::COUNTER_BITS - 2),

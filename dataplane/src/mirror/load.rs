@@ -117,7 +117,7 @@ impl Mirror {
         let chunk = &self.chunks[c as usize];
         let regions = chunk.unsettled | chunk.busy() | chunk.check | chunk.thorough | chunk.given_up;
         let whole = chunk.compare == 0 || chunk.compare == !0;
-        let is_used = chunk.pieces > 0 || chunk.direct > 0;
+        let is_used = chunk.pieces > 0 || chunk.direct > 0 || chunk.shortcut.is_asked;
         if !chunk.ready || is_used || regions != 0 || !whole || chunk.pause_until > self.now {
             return false;
         }

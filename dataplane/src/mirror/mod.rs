@@ -26,7 +26,7 @@
 //! * Disks: `disks`, `send`, `flush`, `replicas`, `stamps`.
 //! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
 //!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
+//! * Resync: `regions`, `spread`, `summary`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
 //! * Snapshots: `cut` takes one, `sweep` and `merge` free what deleted ones held, `room` makes writes wait for that, `discard`
 //!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
 //! * `coding`: the stripes beneath a coded volume.
@@ -97,9 +97,11 @@ mod scrub;
 mod send;
 mod set;
 mod slab;
+mod spread;
 mod stamps;
 mod status;
 mod submit;
+mod summary;
 mod sweep;
 mod sweep_queue;
 mod sync;
@@ -141,7 +143,7 @@ use timeouts::Timeouts;
 pub use types::{
     Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
     DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
-    Verification, VolumeDisk,
+    TASKS_USUAL, Verification, VolumeDisk,
 };
 use versions::Versions;
 use write_order::WriteOrder;
@@ -391,6 +393,7 @@ impl Mirror {
             self.restart_timeouts(now_ms);
         }
         self.now = self.now.max(now_ms);
+        self.sync_queue.is_blocked = false;
         self.watch_disks(out);
         self.watch_flush(out);
         self.watch_ops(out);

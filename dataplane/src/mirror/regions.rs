@@ -1,11 +1,10 @@
 //! Selects the next region to resync, in this order:
 //!
 //! 1. Regions that operations wait for.
-//! 2. Regions that may differ or need a repair. Chunks are served round-robin, and so are the regions of a chunk.
+//! 2. Regions that may differ or need a repair, and maps (`summary`). Chunks are served round-robin, and so are the regions of a chunk.
 //! 3. Regions that are due by their deadline (`catch_up`).
-//! 4. Rebuilds, as far as the driver allows: first chunks with one replica in sync. A few chunks are finished before others
-//!    begin, since a chunk is safe only when all of it is copied. On full disks the visits that free
-//!    discarded stripes go before them.
+//! 4. Rebuilds, as far as the driver allows: first chunks with one replica in sync, on the least busy disks (`spread`). On full
+//!    disks the visits that free discarded stripes go before them.
 //! 5. Sweeps (`sweep`), then visits (`coding`), then the hash pass (`hash`), then the verification (`verify`), within the same allowance.
 //! 6. Background comparisons (`scrub`).
 
@@ -14,9 +13,6 @@ use crate::ids::REGIONS_PER_CHUNK;
 use super::task::{PAUSE_MS, Work};
 use super::walk::split;
 use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
-
-/// Most regions of one chunk that are rebuilt at a time. Further tasks take other chunks, which are mostly on other disks.
-const CHUNK_TASKS: u32 = 4;
 
 impl Mirror {
     /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
@@ -93,7 +89,7 @@ impl Mirror {
             || !self.sync_queue.wanted.is_empty()
             || !self.sync_queue.chunks.is_empty()
             || self.compares.may_begin()
-            || self.backlog().is_some() && self.sync_queue.is_allowed()
+            || self.backlog().is_some() && self.sync_queue.is_allowed() && !self.sync_queue.is_blocked
             || self.needs_merges() && self.may_catch_up(Chore::Merge)
     }
 
@@ -136,6 +132,11 @@ impl Mirror {
         let bytes = &mut self.sync_queue.allowance.bytes;
         *bytes = bytes.saturating_sub(spent);
         spent
+    }
+
+    /// The number of tasks under an allowance that have ended since the last call.
+    pub fn take_ended(&mut self) -> u32 {
+        std::mem::take(&mut self.sync_queue.ended)
     }
 
     /// Counts bytes that a task moves against the allowance.
@@ -191,6 +192,9 @@ impl Mirror {
             let urgent =
                 [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.busy());
             let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
+                if self.needs_map(c) {
+                    return Some((c, 0, Work::Map));
+                }
                 self.sync_queue.defer(c, chunk.sole().is_some());
                 continue;
             };
@@ -200,13 +204,20 @@ impl Mirror {
         if let Some(picked) = self.pick_to_make_room().or_else(|| self.pick_due()) {
             return Some(picked);
         }
+        if self.sync_queue.is_upkeep_allowed()
+            && self.prefers_sweeps()
+            && let Some(picked) = self.pick_to_sweep()
+        {
+            return Some(picked);
+        }
         if self.sync_queue.is_allowed()
+            && let Some(picked) = self.pick_rebuild()
+        {
+            return Some(picked);
+        }
+        if self.sync_queue.is_upkeep_allowed()
             && let Some(picked) = self
-                .prefers_sweeps()
-                .then(|| self.pick_to_sweep())
-                .flatten()
-                .or_else(|| self.pick_rebuild())
-                .or_else(|| self.pick_to_sweep())
+                .pick_to_sweep()
                 .or_else(|| self.pick_to_code())
                 .or_else(|| self.pick_to_hash())
                 .or_else(|| self.pick_to_verify())
@@ -244,32 +255,9 @@ impl Mirror {
         self.chunks.len() as u64 * REGIONS_PER_CHUNK as u64
     }
 
-    pub(super) fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
-        for rank in 0..self.sync_queue.rebuilds.len() {
-            let mut from = 0;
-            while let Some(c) = self.sync_queue.rebuilds[rank].next(from) {
-                from = c + 1;
-                if !self.has_work(c) {
-                    // The chunk is queued again when it changes.
-                    self.sync_queue.rebuilds[rank].remove(c);
-                    continue;
-                }
-                let chunk = &self.chunks[c as usize];
-                if chunk.locked.count_ones() < CHUNK_TASKS {
-                    return Some((
-                        c,
-                        self.take_turn(c, chunk.regions() & !chunk.busy()),
-                        Work::Rebuild,
-                    ));
-                }
-            }
-        }
-        None
-    }
-
     /// Picks one of `regions` round-robin. Regions are marked continually, so always picking the lowest would starve
     /// the highest.
-    fn take_turn(&mut self, c: u32, regions: u64) -> u8 {
+    pub(super) fn take_turn(&mut self, c: u32, regions: u64) -> u8 {
         let chunk = &mut self.chunks[c as usize];
         let turn = u32::from(chunk.turn);
         let ahead = regions.rotate_right(turn).trailing_zeros();

@@ -1,14 +1,17 @@
 //! Decides when an unreadable block is recorded as lost, and when a replica that does not retain repairs is dropped.
 
 use crate::ids::EXTENTS_PER_REGION;
+use crate::planted::{self, Bug};
 
 use super::Mirror;
-use super::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, slots};
+use super::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, Slot, slots};
 use super::plan::{Plan, Source, VIEWS_MAX};
 use super::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
 
 /// The interval between two attempts adds at most this much to the time for which a block was unreadable.
 const LOOK_MS: u64 = UNREADABLE_MS / 4;
+/// A retry comes within a second after that.
+const REST_MS: u64 = LOOK_MS - 1_000;
 /// How often a block is repaired before its replica is dropped.
 const REPAIRS_MAX: u8 = 2;
 /// Whether the replica is needed as a source: the plan copies a block from it, and no other in-sync replica has the
@@ -35,9 +38,50 @@ impl Unreadable {
 }
 
 impl Mirror {
+    /// Whether the plan would give up a block for the sake of a rebuilding replica, while an old copy that may have it is away. If so,
+    /// the region stays unfinished for [`Limits::old_copy_ms`](super::Limits::old_copy_ms), and the others go on. The record of a
+    /// lost block would overwrite the good one when its disk returns.
+    fn awaits_old_copy(&mut self, t: usize) -> bool {
+        let task = &mut self.tasks[t];
+        let (c, chunk) = (task.chunk, &mut self.chunks[task.chunk as usize]);
+        let is_away =
+            |(slot, i): (&Slot, u8)| slot.past.has_left_old || slot.past.is_old && task.members >> i & 1 == 0;
+        if task.members & !(task.in_sync | chunk.pending) == 0
+            || task.plans.iter().all(|plan| plan.given_up() == 0)
+            || !chunk.slots.iter().zip(0..).any(is_away)
+            || self.limits.old_copy_ms == 0
+            || planted::on(Bug::LostBeforeOldCopy)
+        {
+            return false;
+        }
+        let first = Unreadable {
+            looked: self.now,
+            tried: 0,
+        };
+        let seen = self.unreadable.entry((c, task.region)).or_insert(first);
+        task.failed = !seen.is_over(self.now) || seen.tried < self.limits.old_copy_ms;
+        if task.failed {
+            chunk.starved |= 1 << task.region;
+            chunk.shortcut.flawed |= 1 << task.region;
+            self.agenda.put_off.insert(c);
+        }
+        task.failed
+    }
+
+    /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
+    pub(super) fn resting_regions(&self, c: u32) -> u64 {
+        let all = self.unreadable.range((c, 0)..=(c, u8::MAX));
+        let resting = all.filter(|(_, seen)| seen.tried >= UNREADABLE_MS && self.now < seen.looked + REST_MS);
+        resting.fold(0, |regions, ((_, region), _)| regions | 1 << region)
+            & !self.chunks[c as usize].unsettled
+    }
+
     /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
     /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
     pub(super) fn may_be_readable(&mut self, t: usize, adopt: bool) -> bool {
+        if self.awaits_old_copy(t) {
+            return true;
+        }
         let task = &mut self.tasks[t];
         let unreadable = |e: usize| {
             let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());

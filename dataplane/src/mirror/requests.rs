@@ -125,6 +125,10 @@ pub(super) enum Step {
     Digest {
         slot: u8,
     },
+    /// A map or a summary.
+    Summary {
+        slot: u8,
+    },
     Read {
         slot: u8,
         extent: u8,
@@ -163,6 +167,7 @@ impl Step {
     pub(super) fn slot(self) -> u8 {
         match self {
             Step::Digest { slot }
+            | Step::Summary { slot }
             | Step::Read { slot, .. }
             | Step::Compare { slot, .. }
             | Step::Hash { slot, .. }

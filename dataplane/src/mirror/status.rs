@@ -1,6 +1,7 @@
 //! The status of a mirror. Its figures are counted when they change (`tally`).
 
 use super::{Mirror, MirrorStatus};
+use crate::ids::{EXTENT, REGION};
 
 impl Mirror {
     /// Brings the counts up to date with the chunk.
@@ -17,6 +18,12 @@ impl Mirror {
         // In a large volume, each tick gives all tasks to comparisons just before the allowance comes.
         let busy = self.tasks.iter().filter(|task| task.works()).count();
         queue.paced > 0 || queue.spent > 0 || busy >= usize::from(self.limits.sync.max(queue.allowance.tasks))
+    }
+
+    /// An estimate of the work that rebuilds have left, in records. A region without any counts as one.
+    pub fn rebuild_work(&self) -> u64 {
+        let rows = u64::from(self.coding.rows_to_build());
+        self.tally.extents.max(self.tally.unequal) + rows * (REGION / EXTENT) as u64
     }
 
     /// A summary of the present state.
@@ -40,6 +47,8 @@ impl Mirror {
             }),
             regions_unsettled: self.unsettled,
             regions_to_rebuild: tally.unequal + u64::from(coding.rows_to_build),
+            bytes_to_rebuild: tally.extents * EXTENT as u64 + u64::from(coding.rows_to_build) * REGION as u64,
+            regions_unreadable: (self.unreadable.len() + self.coding.troubled_rows()) as u64,
             bytes_synced: self.counts.bytes_synced,
             read_repairs: self.counts.read_repairs,
             regions_verified: self.counts.verified,

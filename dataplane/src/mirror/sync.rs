@@ -33,6 +33,7 @@ use crate::replica::{Reply, Request, Status};
 impl Mirror {
     #[cold]
     pub(super) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
+        self.sync_queue.is_blocked = false;
         if std::mem::take(&mut self.sync_queue.tasks_due) {
             for t in 0..self.tasks.len() {
                 let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
@@ -83,6 +84,7 @@ impl Mirror {
         let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
         self.count_begun(work);
+        let names_epoch = self.is_upgraded();
         let task = &mut self.tasks[t];
         *task = Task {
             memory: task.memory.take(),
@@ -91,15 +93,22 @@ impl Mirror {
             chunk: c,
             region,
             epoch: if is_plain { Version::ZERO } else { HEAD },
-            probing: true,
+            probing: !work.sums(),
+            names_epoch,
+            began: self.now,
             merge_max: u8::MAX,
-            verify,
+            verify: verify && !work.sums(),
             version_before: self.versions.last(),
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
         };
+        self.spend(t, work.digest_bytes());
+        if work.sums() {
+            return self.begin_summary(t, out);
+        }
         self.begin_verifying(t);
-        self.spend(t, self.tasks[t].work.digest_bytes());
+        self.chunks[c as usize].shortcut.untouched &=
+            !(u64::from(!planted::on(Bug::SummaryIgnoresTask)) << region);
         let unlocked =
             planted::on(Bug::RebuildWithoutLock) && self.chunks[c as usize].unsettled >> region & 1 == 0;
         if !unlocked {
@@ -189,6 +198,9 @@ impl Mirror {
         match (step, reply) {
             (Step::Read { .. } | Step::Compare { .. } | Step::Hash { .. }, Some(Reply::Read { .. }))
                 if self.tasks[t].failed => {}
+            (Step::Summary { slot }, Some(reply @ (Reply::Map { .. } | Reply::Summary(_)))) => {
+                self.tasks[t].summaries[usize::from(slot)] = Some(reply);
+            }
             (Step::Compare { place, .. }, Some(Reply::Read { holes, bad, .. })) => {
                 self.read_to_compare(t, place.into(), holes | bad);
             }
@@ -307,6 +319,7 @@ impl Mirror {
         }
         match self.tasks[t].stage {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
+            Stage::Summing => self.end_summary(t),
             Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
             Stage::Digesting => self.plan_region(t, out),
             Stage::Comparing => self.judge_bytes(t, out),
@@ -317,6 +330,12 @@ impl Mirror {
             Stage::Freeing => self.flush_region(t, out),
             Stage::Replacing => self.give_up(t),
             Stage::Copying => {
+                if !self.tasks[t].surprised {
+                    self.copy_extents(t, out);
+                }
+                if self.tasks[t].waiting() {
+                    return;
+                }
                 if self.tasks[t].surprised {
                     // What a comparison of bytes has planned may not have been sent.
                     self.tasks[t].bytes.done = 0;
@@ -486,9 +505,12 @@ impl Mirror {
 
     /// Unlocks the region of a task that has stopped working.
     pub(super) fn unlock(&mut self, t: usize) {
-        self.sync_queue.paced -= u16::from(self.tasks[t].work.is_paced());
-        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-        self.chunks[c as usize].locked &= !(1 << region);
+        let (c, region, work) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].work);
+        self.sync_queue.end(work.is_paced());
+        match work.sums() {
+            true => self.chunks[c as usize].shortcut.is_asked = false,
+            false => self.chunks[c as usize].locked &= !(1 << region),
+        }
         self.tasks[t].digests = Default::default();
         // Another task may begin, or idle ones drop their memory.
         self.sync_queue.tasks_due = true;
@@ -516,9 +538,11 @@ impl Mirror {
             let region = task.region;
             self.unsettle(c, region);
         }
-        self.hash_again(t);
-        self.end_visit(t, false);
-        self.end_verifying(t, false);
+        if !self.tasks[t].work.sums() {
+            self.hash_again(t);
+            self.end_visit(t, false);
+            self.end_verifying(t, false);
+        }
         self.unlock(t);
     }
 

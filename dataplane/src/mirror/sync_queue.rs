@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::set::{ChunkSet, Turns};
-use super::types::{Allowance, Backlog};
+use super::types::{Allowance, Backlog, TASKS_USUAL};
 use crate::ids::{EXTENT, EXTENTS_PER_REGION};
 
 /// Bytes of a region: the most that one task copies in one pass.
@@ -24,6 +24,12 @@ pub(super) struct SyncQueue {
     pub(super) spent: u64,
     /// Number of paced tasks that are working.
     pub(super) paced: u16,
+    /// Those that have ended since the driver last asked.
+    pub(super) ended: u32,
+    /// No rebuild can begin before a task ends, or the next tick. Requests need not look for one meanwhile.
+    pub(super) is_blocked: bool,
+    /// See [`Mirror::copy_gently`](super::Mirror::copy_gently).
+    pub(super) is_gentle: bool,
 }
 
 impl SyncQueue {
@@ -40,6 +46,9 @@ impl SyncQueue {
             },
             spent: 0,
             paced: 0,
+            ended: 0,
+            is_blocked: false,
+            is_gentle: false,
         }
     }
 
@@ -48,6 +57,17 @@ impl SyncQueue {
     pub(super) fn is_allowed(&self) -> bool {
         self.paced < self.allowance.tasks
             && self.spent + u64::from(self.paced) * REGION < self.allowance.bytes
+    }
+
+    /// The same for work that is no rebuild. It has no windows for its disks (`spread`), so it gets fewer tasks.
+    pub(super) fn is_upkeep_allowed(&self) -> bool {
+        self.is_allowed() && self.paced < TASKS_USUAL
+    }
+
+    /// Counts a task or job that has ended.
+    pub(super) fn end(&mut self, was_paced: bool) {
+        self.paced -= u16::from(was_paced);
+        self.ended = self.ended.saturating_add(was_paced.into());
     }
 
     /// The most urgent rebuild that waits.

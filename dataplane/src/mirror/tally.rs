@@ -36,6 +36,8 @@ pub(super) struct Tally<T> {
     pub(super) exposed: T,
     /// Regions of rebuilding replicas that are not equal.
     pub(super) unequal: T,
+    /// An estimate of the records in them.
+    pub(super) extents: T,
 }
 
 impl Tally<u64> {
@@ -50,6 +52,7 @@ impl Tally<u64> {
         change(&mut self.degraded, old.degraded, new.degraded);
         change(&mut self.exposed, old.exposed, new.exposed);
         change(&mut self.unequal, old.unequal, new.unequal);
+        change(&mut self.extents, old.extents, new.extents);
     }
 }
 

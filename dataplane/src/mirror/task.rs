@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Arena;
-use crate::replica::{ExtentDigest, View};
+use crate::replica::{ExtentDigest, Reply, View};
 use crate::stripe::{Record, Urge};
 
 use super::chunk::slots_where;
@@ -34,6 +34,8 @@ pub(super) struct Survey {
 pub(super) enum Stage {
     #[default]
     Idle,
+    /// See `summary`.
+    Summing,
     Draining,
     Digesting,
     /// See `bytes`.
@@ -62,6 +64,10 @@ pub(super) enum Work {
     Resync,
     /// To copy it to a rebuilding replica.
     Rebuild,
+    /// To find the empty regions of its chunk, which a rebuilding replica does not need. The task locks nothing.
+    Map,
+    /// The same for equal regions, from the task's on.
+    Summary,
     /// To free the records that are not needed any more.
     Sweep(Visit),
     /// To sweep it, and then visit its stripes (`coding`).
@@ -96,7 +102,12 @@ impl From<Urge> for Errand {
 impl Work {
     /// Whether it needs an [`Allowance`](super::Allowance).
     pub(super) fn is_paced(self) -> bool {
-        self != Work::Resync
+        !matches!(self, Work::Resync | Work::Map)
+    }
+
+    /// Whether it is about a chunk, and not about one region.
+    pub(super) fn sums(self) -> bool {
+        matches!(self, Work::Map | Work::Summary)
     }
 
     /// What the digests of a region cost of an allowance, so that empty regions are paced too. A sweep's allowance is small,
@@ -116,6 +127,7 @@ pub(super) struct Task {
     pub(super) work: Work,
     pub(super) chunk: u32,
     pub(super) region: u8,
+    pub(super) began: u64,
     /// The epoch that is being made equal, and the next lower one that any member has.
     pub(super) epoch: Version,
     pub(super) next_epoch: Version,
@@ -129,6 +141,11 @@ pub(super) struct Task {
     pub(super) has_upper: bool,
     /// The regions of the chunk in which a member may have records to sweep.
     pub(super) layered: u64,
+    /// The regions that a summary is for, and the answer of each member.
+    pub(super) to_summarise: u64,
+    pub(super) summaries: Vec<Option<Reply>>,
+    /// Its reads name their epoch even if it is the only one. Nodes of the first wire version do not know that.
+    pub(super) names_epoch: bool,
     pub(super) verify: bool,
     /// The bytes of all extents are compared, not only of those in doubt.
     pub(super) is_thorough: bool,
@@ -166,6 +183,8 @@ pub(super) struct Task {
     /// Memory for a region, taken when something has to be copied and kept while there is work.
     pub(super) memory: Option<Arena>,
     pub(super) plans: Vec<Plan>,
+    /// The plans from this one on were not begun.
+    pub(super) next_extent: usize,
     pub(super) reads_left: [u8; EXTENTS_PER_REGION],
     /// For a sweep: the records of each extent that stay so far, newest first.
     pub(super) kept: [Vec<Record>; EXTENTS_PER_REGION],
@@ -230,10 +249,9 @@ impl Task {
         &digests.expect("every member has answered")[e]
     }
 
-    /// The view that shows the records of the present epoch. For a volume without snapshots it is the one that a node of
-    /// the first wire version knows.
+    /// The view that shows the records of the present epoch.
     pub(super) fn view(&self) -> View {
-        if self.has_upper {
+        if self.has_upper || self.names_epoch {
             View::Epoch(self.epoch)
         } else {
             View::All

@@ -15,6 +15,7 @@ mod salvage;
 mod scene;
 mod shares;
 mod stamps;
+mod summary;
 
 use scene::Scene;
 

@@ -150,6 +150,9 @@ pub struct Damage {
     pub snapshots: Option<(Version, Version)>,
 }
 
+/// Most regions at a time for background work other than rebuilds.
+pub const TASKS_USUAL: u16 = 16;
+
 /// How much background work a mirror may do: rebuilds, sweeps, and the hashing of replicas. Regions that operations wait for, and
 /// repairs, are not limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -373,6 +376,10 @@ pub struct MirrorStatus {
     pub regions_unsettled: u64,
     /// Regions of rebuilding replicas still to copy.
     pub regions_to_rebuild: u64,
+    /// An estimate of the space that their data takes.
+    pub bytes_to_rebuild: u64,
+    /// Regions with a block that cannot be copied for now.
+    pub regions_unreadable: u64,
     /// Bytes sent to replicas to make them equal.
     pub bytes_synced: u64,
     /// Bad blocks that reads found and retried on another replica.

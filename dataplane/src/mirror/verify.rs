@@ -116,7 +116,9 @@ impl Mirror {
             Work::Hash => return,
             Work::Verify => true,
             Work::Resync => false,
-            Work::Rebuild | Work::Sweep(_) | Work::Code(_) => is_unverified && chunk.in_sync.count_ones() > 1,
+            Work::Rebuild | Work::Map | Work::Summary | Work::Sweep(_) | Work::Code(_) => {
+                is_unverified && chunk.in_sync.count_ones() > 1
+            }
         };
         if chunk.thorough >> task.region & 1 != 0 {
             chunk.thorough &= !(1 << task.region);

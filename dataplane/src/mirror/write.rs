@@ -12,7 +12,9 @@ use super::{Effect, Mirror, OpError, OpKind};
 impl Mirror {
     pub(super) fn send_write(&mut self, p: u32, out: &mut Vec<Effect>) {
         let (chunk, region) = self.pieces[p].place();
-        let (need, send) = self.chunks[chunk as usize].targets(region);
+        let chunk = &mut self.chunks[chunk as usize];
+        let (need, send) = chunk.targets(region);
+        chunk.shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresWrite)) << region);
         self.pieces[p].need = need;
         self.send_to(p, send, out);
         if send == 0 {

@@ -76,6 +76,11 @@ impl Pacing {
         self.pacer.is_copied()
     }
 
+    /// Whether guests hold the rate down.
+    pub fn is_yielding(&self) -> bool {
+        self.pacer.is_yielding()
+    }
+
     /// Gives out the allowance, and the tasks for due regions, until the next tick.
     pub fn tick(&mut self, pressure: &Pressure, facts: Facts, volumes: &mut impl Volumes) {
         let shares = &mut self.shares;
@@ -91,8 +96,15 @@ impl Pacing {
             spent: shares.spent(),
             has_backlog: shares.has_backlog(),
             only_sweeps: shares.only_sweeps(),
+            to_rebuild: shares.to_rebuild,
+            ended: shares.ended,
+            silence: shares.silence,
+            disks: facts.disks,
         };
         let all = self.pacer.tick(pressure, tick);
+        if tick.has_backlog {
+            each(volumes, |_, mirror| mirror.copy_gently(self.pacer.is_gentle()));
+        }
         shares.give(all, facts.now, |index, part| allow(volumes, index, part));
         self.catch_up(all, facts.own_disks, volumes);
     }

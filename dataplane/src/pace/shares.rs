@@ -13,6 +13,9 @@ use crate::mirror::{Allowance, Backlog, Mirror};
 /// Volumes that sweep take turns of this length, since a sweep may take days.
 const SWEEP_TURN_MS: u64 = 10_000;
 
+/// Against the moves of other reactors, the rebuild of a last copy counts so many times.
+const ONE_COPY_WEIGHT: u64 = 16;
+
 /// A volume with a backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
@@ -44,6 +47,10 @@ pub(crate) struct Shares {
     /// Bytes that were copied by volumes with a part or with a last copy, and by the others.
     spent: u64,
     spent_beside: u64,
+    /// See [`Tick`](super::Tick).
+    pub(super) to_rebuild: u64,
+    pub(super) ended: u32,
+    pub(super) silence: u64,
 }
 
 impl Shares {
@@ -59,12 +66,25 @@ impl Shares {
 
     pub(crate) fn begin(&mut self) {
         self.waiting.clear();
-        (self.spent, self.spent_beside) = (0, 0);
+        (
+            self.spent,
+            self.spent_beside,
+            self.to_rebuild,
+            self.ended,
+            self.silence,
+        ) = Default::default();
     }
 
     /// Takes what a volume has copied since the last tick, and notes its backlog.
     pub(crate) fn note(&mut self, index: VolumeIndex, mirror: &mut Mirror) {
         let backlog = mirror.backlog();
+        self.ended += mirror.take_ended();
+        self.silence = self.silence.max(mirror.silence());
+        self.to_rebuild += match backlog {
+            Some(Backlog::OneCopy) => ONE_COPY_WEIGHT * mirror.rebuild_work().max(1),
+            Some(Backlog::Rebuild) => mirror.rebuild_work().max(1),
+            _ => 0,
+        };
         match backlog == Some(Backlog::OneCopy) || self.allowed.contains(&index) {
             true => self.spent += mirror.take_spent(),
             false => self.spent_beside += mirror.take_spent(),

@@ -81,6 +81,7 @@ impl Model {
                     spent: node.spent,
                     has_backlog: node.has_backlog,
                     only_sweeps: node.only_sweeps,
+                    ..Tick::default()
                 };
                 node.spent = node
                     .pacer
@@ -216,8 +217,36 @@ fn due_work_above_the_rate_does_not_keep_the_rate_from_rising() {
             spent: 256 << 10,
             has_backlog: true,
             only_sweeps: true,
+            ..Tick::default()
         };
         pacer.tick(&pressure, tick).bytes
     });
     assert!(allowances.max() > Some(1 << 20));
+}
+
+#[test]
+fn only_a_busy_guest_holds_a_rebuild_back() {
+    let is_held_back = |requests_a_second: u64, to_rebuild| {
+        let (pressure, mut pacer, mut guest) = (Pressure::default(), Pacer::default(), Guest::default());
+        let allowances = (1..=400).map(|n| {
+            let (now, mut counts) = (n * TICK_MS, Counts::default());
+            for _ in (now - TICK_MS) * requests_a_second / 1_000..now * requests_a_second / 1_000 {
+                guest.count((now * 1_000, 200, false), true, &mut counts);
+            }
+            let tick = Tick {
+                now,
+                second: 30,
+                counts,
+                has_backlog: true,
+                to_rebuild,
+                ..Tick::default()
+            };
+            pacer.tick(&pressure, tick).bytes
+        });
+        allowances.skip(300).all(|bytes| bytes < u64::MAX)
+    };
+    assert_eq!(
+        [is_held_back(10, 1), is_held_back(40, 1), is_held_back(10, 0)],
+        [false, true, true]
+    );
 }

@@ -28,6 +28,12 @@ impl Plane {
         self.send_all(|| Command::Upgrade);
     }
 
+    /// Sets how long a disk that is away may still return. Volumes that are added from now on give up no block for that long if it has
+    /// an old copy or a column there.
+    pub fn set_out_after(&self, time: std::time::Duration) {
+        self.send_all(|| Command::OutAfter(time.as_millis().try_into().unwrap_or(u64::MAX)));
+    }
+
     /// Tells the store of a disk that had no volatile cache that it has one now. It flushes, and sends real flushes from then on.
     pub fn cache_appeared(&self, index: DiskIndex) {
         self.send(self.owner(index.0), Command::CacheAppeared(index));

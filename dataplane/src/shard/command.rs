@@ -15,6 +15,7 @@ impl Shard {
             Command::DiskUp(up) => self.disk_up(up),
             Command::DiskDown(disk) => self.disk_down(disk),
             Command::Upgrade => self.ops.crc = crate::checksum::Crc::U,
+            Command::OutAfter(ms) => self.volumes.out_after_ms = ms,
             Command::CacheAppeared(disk) => {
                 if let Some(served) = self.local_disks.store_mut(disk) {
                     served.store.set_write_through(false);
@@ -118,6 +119,7 @@ impl Shard {
                 .map(|(disk, served)| (disk, served.disk.info().clone()))
                 .collect(),
             links: self.links.status(),
+            is_yielding: self.pacing.is_yielding(),
             volumes: Vec::new(),
         }
     }

@@ -32,6 +32,11 @@ impl Pacing {
     pub(super) fn is_awaited(&self) -> bool {
         self.core.is_awaited()
     }
+
+    /// Whether guests hold its background work down.
+    pub(super) fn is_yielding(&self) -> bool {
+        self.core.is_yielding()
+    }
 }
 
 impl pace::Volumes for Shard {

@@ -62,6 +62,8 @@ pub(super) struct Volumes {
     present: BTreeSet<VolumeIndex>,
     /// The volumes that are being removed.
     leaving: Vec<VolumeIndex>,
+    /// How long new ones wait for an old copy or column before they give up a block.
+    pub(super) out_after_ms: u64,
 }
 
 impl Volumes {
@@ -70,6 +72,7 @@ impl Volumes {
             all: (0..VOLUMES_MAX).map(|_| None).collect(),
             present: BTreeSet::new(),
             leaving: Vec::new(),
+            out_after_ms: 0,
         }
     }
 
@@ -99,6 +102,8 @@ impl Shard {
             ops: 2 * VOLUME_OPS,
             scrub_ms: SCRUB_MS,
             compare_ms: COMPARE_MS,
+            old_copy_ms: self.volumes.out_after_ms,
+            away_ms: self.volumes.out_after_ms.max(Limits::default().away_ms),
             ..Limits::default()
         };
         self.volumes.all[usize::from(index.0)] = Some(Box::new(Volume {

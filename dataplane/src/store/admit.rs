@@ -167,6 +167,7 @@ impl Store {
                 (*chunk, *extent, u16::MAX, true)
             }
             Request::Digest { chunk, region, .. }
+            | Request::Summary { chunk, first: region }
             | Request::Settle { chunk, region }
             | Request::GiveUp { chunk, region, .. } => {
                 if *region >= 64 {

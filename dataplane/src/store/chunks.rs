@@ -38,7 +38,8 @@ impl Store {
         let place = self.tables.create(chunk).expect("room was found above");
         self.tables.chunks[place as usize].entry.standing = self.standings.of_new(&chunk);
         if matches!(request, Request::CreateInDoubt(_)) {
-            self.tables.chunks[place as usize].entry.in_doubt = u64::MAX;
+            let chunk = &mut self.tables.chunks[place as usize];
+            (chunk.entry.in_doubt, chunk.is_new) = (u64::MAX, true);
         }
         let need = self.journal_chunk(place);
         self.wait_flush(i, need, Step::LastFlush);

@@ -23,7 +23,16 @@ impl Store {
         {
             records |= u64::from(slots.iter().any(|&slot| slot != ABSENT)) << region;
         }
-        self.end(i, Reply::Map { records, in_doubt }, out);
+        let extents = chunk.entry.extents;
+        self.end(
+            i,
+            Reply::Map {
+                records,
+                in_doubt,
+                extents,
+            },
+            out,
+        );
     }
 
     pub(super) fn answer_room(&mut self, i: u32, out: &mut Vec<Effect>) {

@@ -1,4 +1,4 @@
-//! Digests: the records of one epoch of a region's extents and, if the request asks for it or the region is in doubt, which blocks
+//! Digests: the records of one epoch of a region's extents and, if the request asks for it or the region is in doubt since an earlier boot, which blocks
 //! match them.
 //!
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
@@ -42,7 +42,7 @@ impl Store {
             self.counters.digests += 1;
             self.tables.chunks[place as usize].recent.named &= !(1 << region);
         }
-        let verify = verify || self.ops[i].in_doubt;
+        let verify = verify || self.ops[i].in_doubt && !self.tables.chunks[place as usize].is_new;
         while usize::from(self.ops[i].cursor) < EXTENTS_PER_REGION {
             let n = self.ops[i].cursor;
             let extent = first_extent + u16::from(n);

@@ -4,10 +4,10 @@ use super::codec::{FORMAT_LOG, Record};
 use super::ops::Step;
 use super::write::Found;
 use super::{Effect, Failure, Store};
-use crate::ids::{BLOCK, BlockMask, Version, mask_runs};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};
 use crate::memory::Payload;
 use crate::planted::{self, Bug};
-use crate::replica::{Request, Status};
+use crate::replica::{Request, Status, is_scattered};
 
 impl Store {
     pub(super) fn begin_install(&mut self, i: u32, out: &mut Vec<Effect>) {
@@ -94,8 +94,19 @@ impl Store {
             }
         }
         self.counters.installs += 1;
+        self.counters.bytes_installed += u64::from(write.count_ones()) * BLOCK as u64;
+        let is_free = self.windows.is_taken(slot);
         self.change_record(i, frame, slot, Record::Extent(record));
         self.wait_journal(i);
+        if is_free {
+            // A free slot is zero already.
+            let is_zero = |b: usize| {
+                // SAFETY: the sender of an install keeps its private buffer unchanged until the reply.
+                write >> b & 1 != 0 || unsafe { data.advance(b * BLOCK).is_zero_block() }
+            };
+            let is_whole = is_scattered(write) && (0..BLOCKS_PER_EXTENT).all(is_zero);
+            return self.write_blocks(i, slot, if is_whole { BlockMask::MAX } else { write }, data, out);
+        }
         self.write_blocks(i, slot, write & !early, data, out);
         // Blocks that are not valid may hold anything; they must be zero before they can be valid again.
         mask_runs(!image.valid, |first, count| {

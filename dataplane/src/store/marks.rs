@@ -7,7 +7,6 @@ use super::entries::ENTRY_MAX;
 use super::ops::Step;
 use super::tables::ABSENT;
 use super::{Effect, Store};
-use crate::code::is_column;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::replica::Request;
 
@@ -51,12 +50,8 @@ impl Store {
         let op = &self.ops[i];
         let epoch = match op.request {
             Some(Request::Write { epoch, .. }) => epoch,
-            // Nothing is frozen in a column, so only empty rows are marked.
-            Some(Request::Install {
-                chunk,
-                write: BlockMask::MAX,
-                ..
-            }) if is_column(chunk.key.layer) => Version::ZERO,
+            // Ahead of a rebuild or of a column's stripes, only empty regions are marked.
+            Some(Request::Install { ordered: false, .. }) => Version::ZERO,
             _ => return 0,
         };
         let chunk = &self.tables.chunks[op.place as usize];

@@ -70,6 +70,7 @@ mod settle;
 mod slots;
 mod standing;
 mod stats;
+mod summary;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -366,6 +367,7 @@ impl Store {
             Some(Request::Settle { .. }) => self.begin_settle(i, out),
             Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),
             Some(Request::Map(_)) => self.answer_map(i, out),
+            Some(Request::Summary { chunk, first }) => self.go_on_summary(i, &chunk, first, out),
             Some(Request::Guard { chunk, config }) => self.begin_guard(i, &chunk, config, out),
             Some(Request::Merge { .. }) => self.begin_merge(i, out),
             Some(Request::Room | Request::Space) => self.answer_room(i, out),

@@ -131,6 +131,7 @@ pub(super) struct Op {
     pub(super) cursor: u8,
     pub(super) in_doubt: bool,
     pub(super) digest: Option<Box<[ExtentDigest; 16]>>,
+    pub(super) summing: Option<Box<super::summary::Summing>>,
     pub(super) failed: Option<Status>,
     before: u32,
     after: u32,
@@ -267,6 +268,7 @@ impl Ops {
             cursor: 0,
             in_doubt: false,
             digest: None,
+            summing: None,
             failed: None,
             before: NIL,
             after: NIL,
@@ -343,7 +345,7 @@ impl Ops {
         let op = &mut self[i];
         assert!(op.used && op.ios == 0 && !op.bucketed);
         op.used = false;
-        op.digest = None;
+        (op.digest, op.summing) = (None, None);
         if op.request.is_none() {
             self.frees -= 1;
         }

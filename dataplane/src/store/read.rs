@@ -5,7 +5,7 @@ use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
 use crate::history::HEAD;
-use crate::ids::{BLOCK, BlockMask, Version, mask_runs};
+use crate::ids::{BLOCK, BlockMask, Version, block_mask, mask_runs};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Reply, Request, Status, View};
 
@@ -108,7 +108,7 @@ impl Store {
             for k in 0..count {
                 let b = usize::from(first + k);
                 op.found[b] = completion.crcs[usize::from(k)];
-                if op.found[b] != op.expected[b] && !trusting {
+                if op.found[b] != op.expected[b] && !trusting && op.holes >> b & 1 == 0 {
                     op.bad |= 1 << b;
                     self.counters.mismatches += 1;
                 }
@@ -120,10 +120,16 @@ impl Store {
             let Some(Request::Read { view, .. }) = self.ops[i].request else {
                 unreachable!()
             };
+            let blocks = block_mask(first, count) & !self.ops[i].holes;
             let (_, slot) = self
-                .shown((self.ops[i].place, self.ops[i].extent), &view, HEAD, 1 << first)
+                .shown(
+                    (self.ops[i].place, self.ops[i].extent),
+                    &view,
+                    HEAD,
+                    1 << blocks.trailing_zeros(),
+                )
                 .expect("the blocks of a read are locked");
-            for b in first..first + count {
+            for b in (first..first + count).filter(|b| blocks >> b & 1 != 0) {
                 self.read_blocks(i, slot, 1 << b, out);
             }
         }

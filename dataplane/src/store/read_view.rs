@@ -3,13 +3,13 @@
 //! The read walks down the records, and may wait for a page at each. Its blocks are locked, so other changes of the extent
 //! can only add records that do not know them.
 
-use super::ops::Step;
+use super::ops::{Early, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::history::HEAD;
-use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::planted::{self, Bug};
-use crate::replica::{Request, Status, View};
+use crate::replica::{Request, Status, View, is_scattered};
 
 impl Store {
     pub(super) fn read_view(&mut self, i: u32, out: &mut Vec<Effect>) {
@@ -65,7 +65,16 @@ impl Store {
                     *expected = image.crcs[b];
                 }
             }
-            self.read_blocks(i, slot, valid, out);
+            let mut blocks = valid;
+            if matches!(view, View::Epoch(_)) {
+                self.counters.bytes_fetched += u64::from(valid.count_ones()) * BLOCK as u64;
+                // No other record has a part in this read, so its holes may be read with the rest.
+                let is_plain = lost == 0 && op.early == Early::No && !self.unknown(place, extent);
+                if is_scattered(valid) && is_plain && !self.ops.is_carrying(place, extent) {
+                    blocks = span.mask();
+                }
+            }
+            self.read_blocks(i, slot, blocks, out);
         }
         let is_unknown = self.unknown(place, extent) && view.shows(Version::ZERO);
         let is_given_up = is_unknown && !self.in_doubt(place, extent);

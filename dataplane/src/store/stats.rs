@@ -12,6 +12,9 @@ pub(super) struct Counters {
     pub(super) flushes: u64,
     pub(super) installs: u64,
     pub(super) digests: u64,
+    pub(super) summaries: u64,
+    pub(super) bytes_fetched: u64,
+    pub(super) bytes_installed: u64,
     pub(super) refused: u64,
     pub(super) data_writes: u64,
     pub(super) journal_blocks: u64,
@@ -72,6 +75,12 @@ pub struct StoreStats {
     pub installs: u64,
     /// Digests made.
     pub digests: u64,
+    /// Summaries made.
+    pub summaries: u64,
+    /// Bytes of data that were read for background work.
+    pub bytes_fetched: u64,
+    /// Bytes of data that installs have written.
+    pub bytes_installed: u64,
     /// Requests refused.
     pub refused: u64,
     /// Data writes sent to the device.
@@ -121,6 +130,9 @@ impl StoreStats {
             ("flushes", self.flushes),
             ("installs", self.installs),
             ("digests", self.digests),
+            ("summaries", self.summaries),
+            ("bytes_fetched", self.bytes_fetched),
+            ("bytes_installed", self.bytes_installed),
             ("refused", self.refused),
             ("data_writes", self.data_writes),
             ("journal_blocks", self.journal_blocks),
@@ -181,6 +193,9 @@ impl Store {
             flushes: c.flushes,
             installs: c.installs,
             digests: c.digests,
+            summaries: c.summaries,
+            bytes_fetched: c.bytes_fetched,
+            bytes_installed: c.bytes_installed,
             refused: c.refused,
             data_writes: c.data_writes,
             journal_blocks: c.journal_blocks,

@@ -45,6 +45,8 @@ pub(super) struct Chunk {
     /// Regions that the opening put in doubt although no write to them was torn: they were dirty at an orderly close, or
     /// clean on an older copy that was accepted.
     pub(super) untorn: u64,
+    /// It was created in doubt, in this boot. So no write to it is torn.
+    pub(super) is_new: bool,
     pub(super) recent: super::recent::Recent,
     /// Extents marked [`EMPTY`].
     pub(super) empties: u32,

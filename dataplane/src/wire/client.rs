@@ -556,7 +556,8 @@ impl Client {
             (Request::Read { span, .. }, Kind::ReadReply) => head.place[14..] == [span.first, span.count],
             (Request::Seal, Kind::Sealed) | (Request::Digest { .. }, Kind::DigestReply) => true,
             (Request::Read { .. } | Request::Seal | Request::Digest { .. }, _) => false,
-            (Request::Map(_), kind) => kind == Kind::MapReply,
+            (Request::Summary { .. }, Kind::SummaryReply) => true,
+            (Request::Map(_) | Request::Summary { .. }, kind) => kind == Kind::MapReply,
             (Request::Room | Request::Space, kind) => kind == Kind::RoomReply,
             (_, kind) => kind == Kind::Done,
         };

@@ -24,7 +24,7 @@ use super::handshake::SessionKey;
 
 /// Bytes of a header.
 pub const HEAD: usize = 64;
-/// Maximum length of `meta` in bytes, except in digest and seal replies.
+/// Maximum length of `meta` in bytes, except in digests, summaries and seal replies.
 pub const META_MAX: usize = MERGE;
 /// Maximum number of replicas in a seal reply: as many as the largest disk can hold.
 pub const SEALED_MAX: usize = 1 << 23;
@@ -83,7 +83,8 @@ pub enum Kind {
     Confirm = 11,
     /// [`Request::GiveUp`](crate::replica::Request::GiveUp)
     GiveUp = 12,
-    /// [`Request::Map`](crate::replica::Request::Map)
+    /// [`Request::Map`](crate::replica::Request::Map) and [`Request::Summary`](crate::replica::Request::Summary). A node that knows
+    /// no summaries ignores their flag, where a new kind would close the link.
     Map = 13,
     /// [`Request::Guard`](crate::replica::Request::Guard)
     Guard = 14,
@@ -107,6 +108,8 @@ pub enum Kind {
     MapReply = 37,
     /// [`Reply::Room`](crate::replica::Reply::Room)
     RoomReply = 38,
+    /// [`Reply::Summary`](crate::replica::Reply::Summary)
+    SummaryReply = 39,
     /// Announces that a disk of the listener is up or down.
     Disk = 64,
     /// Ends the initial disk announcements, and grants the initial credits.
@@ -118,7 +121,7 @@ pub enum Kind {
 impl Kind {
     fn from_code(code: u8) -> Option<Self> {
         use Kind::*;
-        const ALL: [Kind; 27] = [
+        const ALL: [Kind; 28] = [
             Seal,
             CreateChunk,
             DropChunk,
@@ -146,6 +149,7 @@ impl Kind {
             Merge,
             MapReply,
             RoomReply,
+            SummaryReply,
         ];
         ALL.into_iter().find(|kind| *kind as u8 == code)
     }
@@ -396,6 +400,7 @@ impl Head {
             | Kind::GiveUp => layout(0, 0),
             Kind::Map | Kind::Guard | Kind::Room | Kind::Stamp | Kind::MapReply => layout(0, 0),
             Kind::RoomReply => layout(20, 0),
+            Kind::SummaryReply => layout(32 * u64_at(&self.place, 0).count_ones() as usize, 0),
             Kind::Done | Kind::Refused | Kind::Welcome | Kind::Credits => layout(0, 0),
         };
         if layout.meta + layout.data.count_ones() as usize * BLOCK != body {

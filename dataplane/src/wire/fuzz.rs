@@ -241,6 +241,7 @@ fn ask(data: &[u8]) -> usize {
                 digest,
                 Request::Map(chunk),
                 Request::Room,
+                Request::Summary { chunk, first: region },
             ] {
                 tag += 1;
                 client.ask(tag, 0, (notice.disk, stay), header, request);

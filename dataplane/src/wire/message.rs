@@ -10,16 +10,16 @@ use super::frame::{
 use crate::checksum::Crc;
 use crate::history::{Branch, Epochs};
 use crate::ids::{
-    BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, LayerId, PowerId, Version,
-    VolumeId, block_mask,
+    BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, LayerId, PowerId,
+    REGIONS_PER_CHUNK, Version, VolumeId, block_mask,
 };
 use crate::memory::Payload;
 use crate::replica::{
     ChunkRef, Cover, Crcs, ExtentDigest, ExtentImage, Header, Held, Others, Reply, Request, Sealed, Span,
-    Status, View,
+    Status, Summary, View,
 };
 
-/// A buffer for the `meta` of any frame except digest and seal replies.
+/// A buffer for the `meta` of any frame except digests, summaries and seal replies.
 pub type Meta = [u8; META_MAX];
 
 /// Encodes a request into a header and `meta`. Returns the header, the length of `meta`, and the data to send (a
@@ -43,7 +43,7 @@ pub fn encode_request(
         Request::Install { .. } => Kind::Install,
         Request::Settle { .. } => Kind::Settle,
         Request::GiveUp { .. } => Kind::GiveUp,
-        Request::Map(_) => Kind::Map,
+        Request::Map(_) | Request::Summary { .. } => Kind::Map,
         Request::Guard { .. } => Kind::Guard,
         Request::Room | Request::Space => Kind::Room,
         Request::Merge { .. } => Kind::Merge,
@@ -77,6 +77,11 @@ pub fn encode_request(
         }
         Request::Map(chunk) => {
             head.put_chunk(chunk);
+            Some(chunk)
+        }
+        Request::Summary { chunk, first } => {
+            head.put_chunk(chunk);
+            (head.flags, head.place[12]) = (1, *first);
             Some(chunk)
         }
         Request::Guard { chunk, config } => {
@@ -247,6 +252,10 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
         },
         Kind::Flush => Request::Flush,
         Kind::Confirm => Request::Confirm,
+        Kind::Map if head.flags == 1 => Request::Summary {
+            chunk,
+            first: head.region()?,
+        },
         Kind::Map => Request::Map(chunk),
         Kind::Guard => Request::Guard {
             chunk,
@@ -313,8 +322,27 @@ pub fn encode_reply(
     match reply {
         Reply::Done => {}
         Reply::Durable => head.flags = 1,
-        Reply::Map { records, in_doubt } => {
-            head.kind = Kind::MapReply;
+        Reply::Summary(summary) => {
+            (head.kind, head.flags) = (Kind::SummaryReply, summary.end.into());
+            let mut present = 0u64;
+            for (region, hash) in summary
+                .hashes
+                .iter()
+                .enumerate()
+                .filter(|(_, hash)| **hash != [0; 32])
+            {
+                present |= 1 << region;
+                meta.extend_from_slice(hash);
+            }
+            put(&mut head.place, 0, &present.to_le_bytes());
+            put(&mut head.place, 8, &summary.unsure.to_le_bytes());
+        }
+        Reply::Map {
+            records,
+            in_doubt,
+            extents,
+        } => {
+            (head.kind, head.stable) = (Kind::MapReply, Version((*extents).into()));
             put(&mut head.place, 0, &records.to_le_bytes());
             put(&mut head.place, 8, &in_doubt.to_le_bytes());
         }
@@ -432,7 +460,18 @@ pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply,
         Kind::MapReply => Reply::Map {
             records: u64_at(&head.place, 0),
             in_doubt: u64_at(&head.place, 8),
+            extents: head.stable.0.try_into().map_err(|_| FrameError::Value)?,
         },
+        Kind::SummaryReply if usize::from(head.flags) > REGIONS_PER_CHUNK => return Err(FrameError::Value),
+        Kind::SummaryReply => {
+            let mut summary = Box::<Summary>::default();
+            (summary.end, summary.unsure) = (head.flags as u8, u64_at(&head.place, 8));
+            let present = (0..REGIONS_PER_CHUNK).filter(|region| u64_at(&head.place, 0) >> region & 1 != 0);
+            for (region, hash) in present.zip(meta.chunks_exact(32)) {
+                summary.hashes[region].copy_from_slice(hash);
+            }
+            Reply::Summary(summary)
+        }
         Kind::RoomReply => Reply::Room {
             free: u32_at(meta, 0),
             slots: u32_at(meta, 4),

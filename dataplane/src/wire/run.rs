@@ -4,7 +4,7 @@
 //! No frame marks a run. The server waits only for a frame that has begun to arrive.
 
 use crate::geometry::follows_in_run;
-use crate::replica::{ChunkRef, Request};
+use crate::replica::{ChunkRef, Request, is_scattered};
 
 /// The fewest blocks of a large write.
 const LARGE: u32 = 8;
@@ -16,7 +16,7 @@ fn place(request: &Request) -> Option<(&ChunkRef, u16)> {
         Request::Write { span, .. } if u32::from(span.count) >= LARGE => Some((&span.chunk, span.extent)),
         Request::Install {
             chunk, extent, write, ..
-        } if write.count_ones() >= LARGE => Some((chunk, *extent)),
+        } if write.count_ones() >= LARGE || is_scattered(*write) => Some((chunk, *extent)),
         _ => None,
     }
 }

@@ -31,7 +31,7 @@ use crate::checksum;
 use crate::geometry::RUN_EXTENTS;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, BootId, DISKS_MAX, DiskUuid, PowerId, mask_runs};
 use crate::memory::{Arena, Payload};
-use crate::replica::{Header, Reply, Request, Span, Status};
+use crate::replica::{Header, Reply, Request, Span, Status, is_scattered};
 
 /// Maximum number of requests that a peer reactor may have in flight on one link.
 pub const CREDITS: usize = 256;
@@ -307,6 +307,14 @@ impl Server {
         let n = usize::from(self.coming.expect("a header should precede `meta`"));
         let data = self.memory.payload(n * BLOCKS_PER_EXTENT);
         self.slots[n].request = decode_request(self.incoming.head(), self.incoming.meta(), data)?;
+        if let Request::Install { write, .. } = self.slots[n].request
+            && is_scattered(write)
+        {
+            mask_runs(!write, |first, count| {
+                let page = n * BLOCKS_PER_EXTENT + usize::from(first);
+                self.memory.bytes_mut(page, count.into()).fill(0);
+            });
+        }
         if let Some(&last) = self.run.last() {
             let (before, slot) = (&self.slots[usize::from(last)], &self.slots[n]);
             if before.disk != slot.disk || !run::follows(&before.request, &slot.request) {

@@ -57,6 +57,10 @@ impl Cause {
         Cause::Compare,
     ];
 
+    pub(super) fn builds(self) -> bool {
+        matches!(self, Cause::Rescue | Cause::Build)
+    }
+
     /// The kind of allowance that it needs, if any.
     pub(super) fn backlog(self) -> Option<Backlog> {
         match self {

@@ -106,6 +106,8 @@ pub(super) struct Job {
     /// Without a visit it is a mend, for this cause.
     pub(super) visit: Option<Box<Visit>>,
     pub(super) cause: Cause,
+    /// It builds one stripe at a time.
+    pub(super) is_gentle: bool,
     pub(super) members: Vec<Member>,
     /// The records of each stripe of the row.
     pub(super) parts: [Vec<Part>; EXTENTS_PER_REGION],
@@ -241,11 +243,12 @@ impl Job {
         }
     }
 
-    /// The stripes that a visit works on together with the present one: those of half a region.
-    pub(super) fn round(&mut self) -> std::ops::Range<usize> {
-        let count = match self.visit().is_batched {
-            true => 2 * ROUND_MAX / self.group.scheme.data() as usize,
-            false => 1,
+    /// The stripes that are worked on together with the present one. For a visit they are those of half a region.
+    pub(super) fn round(&self) -> std::ops::Range<usize> {
+        let count = match &self.visit {
+            Some(visit) if visit.is_batched => 2 * ROUND_MAX / self.group.scheme.data() as usize,
+            None if self.cause.builds() && !self.is_gentle => ROUND_MAX,
+            _ => 1,
         };
         let first = self.stripes.start / count * count;
         first..first + count

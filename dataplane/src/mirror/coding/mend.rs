@@ -7,7 +7,7 @@
 use super::group::{Cause, Trouble};
 use super::job::{Job, Member, Stage};
 use crate::checksum::Crc;
-use crate::code::members;
+use crate::code::{ColumnMask, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version};
 use crate::mirror::requests::JobStep;
 use crate::mirror::{Effect, Mirror, Phase};
@@ -24,6 +24,12 @@ fn lacks(job: &Job, member: usize) -> BlockMask {
         0 => 0,
         _ => job.part_of(member).map_or(BlockMask::MAX, |part| part.bad),
     }
+}
+
+/// The columns of which a member lacks blocks.
+fn lacking(job: &Job) -> ColumnMask {
+    let members = (0..job.members.len()).filter(|&member| lacks(job, member) != 0);
+    members.fold(0, |columns, member| columns | 1 << job.members[member].column)
 }
 
 /// Whether a member lacks its record of the present stripe, or has one of another version.
@@ -53,6 +59,11 @@ impl Mirror {
             while self.phase == Phase::Serving
                 && let Some(first) = self.coding.groups.next(cause)
                 && self.may_mend(cause)
+                && let Some(first) = if cause.builds() {
+                    self.pick_to_build(cause)
+                } else {
+                    Some(first)
+                }
             {
                 let group = self.group_at(first);
                 let rows = self.rows_to_mend(group)[cause as usize];
@@ -72,9 +83,28 @@ impl Mirror {
         }
     }
 
+    /// The first column of the group whose row is built next, by the windows of its disks (`spread`).
+    fn pick_to_build(&mut self, cause: Cause) -> Option<u32> {
+        let (mut choice, mut from) = (self.begin_choice(), 0);
+        while choice.is_open()
+            && let Some(first) = self.coding.groups.queues[cause as usize].next(from)
+        {
+            from = first + 1;
+            let homes = self.config.code.columns.of_group(self.group_at(first));
+            let tasks = homes.map(|(_, home)| {
+                self.disks[usize::from(self.disks.known(home.disk))].tasks[usize::from(!home.is_whole())]
+            });
+            choice.offer(tasks.max().unwrap_or(0), first);
+        }
+        let best = choice.best();
+        self.sync_queue.is_blocked |= best.is_none();
+        best
+    }
+
     fn may_mend(&self, cause: Cause) -> bool {
         match cause.backlog() {
-            _ if cause == Cause::Sweep && self.prefers_sweeps() => self.sync_queue.is_allowed(),
+            Some(_) if !cause.builds() && !self.sync_queue.is_upkeep_allowed() => false,
+            _ if cause == Cause::Sweep && self.prefers_sweeps() => true,
             Some(backlog) => {
                 self.sync_queue.is_allowed()
                     && self.sync_queue.backlog().is_none_or(|mirrors| backlog <= mirrors)
@@ -96,8 +126,17 @@ impl Mirror {
             job.stripes = 0..0;
         }
         match job.stage {
-            Stage::Digesting | Stage::Writing if !job.stripes.is_empty() => self.judge_stripe(j, out),
-            Stage::Reading => self.mend_stripe(j, out),
+            Stage::Digesting | Stage::Writing if !job.stripes.is_empty() => {
+                self.in_round(j, |mirror| mirror.judge_stripe(j, out));
+                self.coding.jobs[j].stage = Stage::Reading;
+            }
+            Stage::Reading => {
+                self.in_round(j, |mirror| mirror.fetch_lacking(j, out));
+                if self.coding.jobs[j].out == 0 {
+                    self.in_round(j, |mirror| mirror.mend_stripe(j, out));
+                    self.coding.jobs[j].end_stripe();
+                }
+            }
             stage => {
                 // A column that is being built is flushed once, at its end.
                 let settles = stage == Stage::Securing;
@@ -121,6 +160,16 @@ impl Mirror {
                         self.ask_member(j, n, JobStep::Column, Request::Flush, out);
                     }
                 }
+            }
+        }
+    }
+
+    /// Calls `step` with each stripe of the round as the present one. Their requests are adjacent, so that a disk can join them.
+    pub(super) fn in_round(&mut self, j: usize, mut step: impl FnMut(&mut Self)) {
+        for stripe in self.coding.jobs[j].round() {
+            self.coding.jobs[j].turn_to(stripe);
+            if !self.coding.jobs[j].failed {
+                step(self);
             }
         }
     }
@@ -165,7 +214,6 @@ impl Mirror {
         let is_hopeless = is_decided || self.is_hopeless(j, Trouble::Mending);
         let job = &mut self.coding.jobs[j];
         job.is_partial |= !is_hopeless;
-        job.end_stripe();
         let region = job.row;
         for (n, member) in job
             .members
@@ -188,8 +236,19 @@ impl Mirror {
         }
     }
 
+    /// Reads what is needed for the columns that lack a part of the present stripe, as far as it was not read yet.
+    fn fetch_lacking(&mut self, j: usize, out: &mut Vec<Effect>) {
+        let wanted = lacking(&self.coding.jobs[j]);
+        if wanted != 0 && self.has_sheet(j) {
+            self.fetch(j, wanted, out);
+        }
+    }
+
     fn mend_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[j];
+        if job.find().is_none() {
+            return;
+        }
         let (scheme, version, all) = (job.group.scheme, job.version, 0..job.members.len());
         if version != Version::ZERO && job.cause == Cause::Prove {
             let is_proved = job.sheet.is_proved(scheme, stripe::filled(version));
@@ -198,14 +257,7 @@ impl Mirror {
             self.coding.counts.stripes_wrong += u64::from(is_read && !is_proved);
             job.checked = (job.checked.0 + 1, job.checked.1 + u64::from(!is_proved));
         }
-        let wanted = all
-            .clone()
-            .filter(|&member| lacks(job, member) != 0)
-            .fold(0, |wanted, member| wanted | 1 << job.members[member].column);
-        if wanted != 0 && !(self.has_sheet(j) && self.fetch(j, wanted, out)) {
-            return;
-        }
-        let job = &self.coding.jobs[j];
+        let wanted = lacking(job);
         let epoch = job.find().unwrap_or_default().epoch;
         let is_decoded = members(wanted).all(|column| job.sheet.good[column] == BlockMask::MAX);
         for n in all {
@@ -240,7 +292,6 @@ impl Mirror {
                 self.put_part(j, n, Some((Record { epoch, image }, write)), out);
             }
         }
-        self.coding.jobs[j].end_stripe();
     }
 
     pub(super) fn end_mend(&mut self, j: usize) {

@@ -69,6 +69,27 @@ pub(super) struct Coding {
 }
 
 impl Coding {
+    /// The disk of each member of each paced job, and whether its column is being built.
+    pub(super) fn disks_of_jobs(&self) -> impl Iterator<Item = (u16, bool)> {
+        let jobs = self.jobs.iter().filter(|job| job.works() && job.is_paced());
+        jobs.flat_map(|job| job.members.iter().map(|member| (member.disk, !member.is_whole)))
+    }
+
+    pub(super) fn rows_to_build(&self) -> u32 {
+        let [_, _, rows, _] = self.groups.tally;
+        rows
+    }
+
+    /// The rows whose mend has met damage lately.
+    pub(super) fn troubled_rows(&self) -> usize {
+        (self
+            .groups
+            .troubled
+            .keys()
+            .filter(|(.., trouble)| *trouble == group::Trouble::Mending))
+        .count()
+    }
+
     /// Fails the visits of these chunks.
     pub(super) fn fail_visits(&mut self, on: impl Fn(u32) -> bool) {
         for job in &mut self.jobs {
@@ -142,14 +163,13 @@ impl Mirror {
             tasks: rows,
             is_blocked,
         };
-        let [_, _, rows_to_build, _] = groups.tally;
         let is_away = || {
             let mut homes = self.config.code.columns.all_homes();
             homes.any(|(home, _)| !self.disks[usize::from(self.disks.known(home.disk))].sealed)
         };
         match chore {
             _ if !is_on => Remaining::default(),
-            Chore::Rebuild => rows(rows_to_build.into(), false),
+            Chore::Rebuild => rows(self.coding.rows_to_build().into(), false),
             Chore::Merge if !groups.unswept.is_empty() => rows(
                 u64::from(groups.unswept.len()) * REGIONS_PER_CHUNK as u64,
                 is_away(),

@@ -48,6 +48,7 @@ impl Mirror {
             row,
             visit: None,
             cause,
+            is_gentle: self.is_gentle(),
             members: members.collect(),
             parts: Default::default(),
             layered: 0,
@@ -432,7 +433,7 @@ impl Mirror {
         }
         let job = &mut self.coding.jobs[j];
         job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
-        self.sync_queue.paced -= u16::from(job.is_paced());
+        self.sync_queue.end(job.is_paced());
         self.sync_queue.tasks_due = true;
         let (group, row, failed) = (job.group, job.row, job.failed);
         let needs_repair = job.surprised && job.cause != Cause::Repair;

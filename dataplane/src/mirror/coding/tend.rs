@@ -481,7 +481,12 @@ impl Mirror {
                 return self.ask_home(group, (n, home), HomeStep::Guard, out);
             }
             (HomeStep::Guard, Some(Reply::Done)) => Progress::Closed,
-            (HomeStep::Map, Some(Reply::Map { records, in_doubt })) => {
+            (
+                HomeStep::Map,
+                Some(Reply::Map {
+                    records, in_doubt, ..
+                }),
+            ) => {
                 known.striped |= records;
                 known.repair |= in_doubt;
                 *if home.is_whole() {

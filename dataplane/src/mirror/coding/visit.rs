@@ -114,14 +114,12 @@ impl Mirror {
 
     /// Calls `step` with each stripe of the round as the present one, and with its plan.
     fn for_each_stripe(&mut self, j: usize, mut step: impl FnMut(&mut Self, Plan)) {
-        for stripe in self.coding.jobs[j].round() {
-            let job = &mut self.coding.jobs[j];
-            job.turn_to(stripe);
+        self.in_round(j, |mirror| {
+            let job = &mut mirror.coding.jobs[j];
+            let stripe = job.stripes.start;
             let plan = job.visit().plans[stripe];
-            if !job.failed {
-                step(self, plan);
-            }
-        }
+            step(mirror, plan);
+        });
     }
 
     /// Plans a round, and reads what it needs. Adjacent extents are asked for in a row, so that their disk can join the reads.

@@ -85,6 +85,8 @@ pub(super) struct Scene {
     copied: [bool; 3],
     /// On every disk, all extents of the first region after the first extent are full.
     pub(super) filled: bool,
+    /// The regions with records in the map of each disk. If set, summaries are not answered.
+    pub(super) maps: Option<[u64; 2]>,
     /// Answers the requests that it knows, in place of the rules above.
     pub(super) records: Option<Records>,
 }
@@ -173,6 +175,7 @@ impl Scene {
             given_up: [0; 3],
             copied: [false; 3],
             filled: false,
+            maps: None,
             records: None,
         };
         let disks: Vec<_> = scene.mirror.disks().collect();
@@ -214,7 +217,9 @@ impl Scene {
                         self.column_reads += u32::from(
                             matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
                         );
-                        if lost.contains(&disk) {
+                        if lost.contains(&disk)
+                            || self.maps.is_some() && matches!(request, Request::Summary { .. })
+                        {
                             self.stuck.push(id);
                             continue;
                         }
@@ -268,6 +273,11 @@ impl Scene {
                         }
                         let reply = match request {
                             Request::Seal => continue,
+                            Request::Map(_) if self.maps.is_some() => Reply::Map {
+                                records: self.maps.unwrap_or_default()[d],
+                                in_doubt: 0,
+                                extents: 1,
+                            },
                             Request::Digest { chunk, region, .. } => Reply::Digest {
                                 in_doubt: (self.torn || self.in_doubt) && d == 0,
                                 given_up: self.given_up[d] >> region & 1 != 0,
@@ -505,6 +515,7 @@ impl Records {
             Request::Map(_) => Reply::Map {
                 records: 1,
                 in_doubt: 0,
+                extents: 0,
             },
             Request::Room | Request::Space => Reply::Room {
                 free: 1000,

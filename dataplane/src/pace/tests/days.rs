@@ -191,11 +191,12 @@ impl Node {
                 counts: Counts {
                     requests: 100,
                     slow: 20,
-                    tight: 0,
+                    ..Counts::default()
                 },
                 spent: std::mem::take(&mut spent),
                 has_backlog: first.is_some(),
                 only_sweeps: self.has_deadlines && !is_rebuilding,
+                ..Tick::default()
             };
             let allowance = pacer.tick(&pressure, tick);
             let mut granted = [0; VOLUMES];

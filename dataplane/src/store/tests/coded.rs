@@ -147,7 +147,9 @@ fn survives_crashes(prepare: impl Fn(&mut Rig) -> Request, holds: impl Fn(&mut R
 fn a_map_names_the_regions_that_have_records_or_may_have_lost_some() {
     let mut rig = rig();
     let map = |rig: &mut Rig| match rig.ask(header(1, 0), Request::Map(replica())) {
-        Reply::Map { records, in_doubt } => (records, in_doubt),
+        Reply::Map {
+            records, in_doubt, ..
+        } => (records, in_doubt),
         other => panic!("{other:?}"),
     };
     write(&mut rig, column(0), 100, 0);
@@ -171,6 +173,68 @@ fn a_map_names_the_regions_that_have_records_or_may_have_lost_some() {
     done(&mut rig, Request::Flush);
     let (records, in_doubt) = map(&mut after_power_loss(rig));
     assert_eq!((records, in_doubt & 0b1011), (1 << 63 | 0b111, 0b11));
+}
+
+fn summary(rig: &mut Rig) -> crate::replica::Summary {
+    match rig.ask(
+        header(1, 0),
+        Request::Summary {
+            chunk: replica(),
+            first: 0,
+        },
+    ) {
+        Reply::Summary(summary) => *summary,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_summary_tells_records_apart_by_their_versions_in_every_epoch() {
+    let hashes = |version| {
+        let mut rig = rig();
+        write(&mut rig, replica(), 0, 0);
+        let image = write(&mut rig, replica(), 16, 1);
+        done(
+            &mut rig,
+            install(
+                16,
+                ExtentImage {
+                    version: Version(version),
+                    ..image
+                },
+            ),
+        );
+        let summary = summary(&mut rig);
+        assert_eq!(summary.end, 64);
+        summary.hashes
+    };
+    for bug in [Bug::SummaryWithoutVersions, Bug::SummaryOfEpochZero] {
+        holds_without(bug, || {
+            let (a, b) = (hashes(7), hashes(8));
+            a[0] != [0; 32] && (0..64).filter(|&region| a[region] != b[region]).eq([1])
+        });
+    }
+}
+
+#[test]
+fn a_summary_is_unsure_of_regions_that_are_given_up_or_in_doubt() {
+    for bug in [Bug::SummaryHidesGivenUp, Bug::SummaryHidesDoubt] {
+        holds_without(bug, || {
+            let mut rig = rig();
+            write(&mut rig, replica(), 0, 0);
+            done(
+                &mut rig,
+                Request::GiveUp {
+                    chunk: replica(),
+                    region: 40,
+                    undo: false,
+                },
+            );
+            done(&mut rig, Request::Flush);
+            let before = summary(&mut rig).unsure;
+            (before, summary(&mut after_power_loss(rig)).unsure & 1) == (1 << 40, 1)
+        });
+    }
 }
 
 #[test]

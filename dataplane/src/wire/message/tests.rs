@@ -61,7 +61,9 @@ fn request() -> impl Strategy<Value = Request> {
         Just(Request::Confirm),
         Just(Request::Room),
         Just(Request::Stamp),
-        chunk().prop_map(Request::Map),
+        (chunk(), prop::option::of(0..64u8)).prop_map(
+            |(chunk, first)| first.map_or(Request::Map(chunk), |first| Request::Summary { chunk, first })
+        ),
         (chunk(), any::<u32>()).prop_map(|(chunk, config)| Request::Guard { chunk, config }),
         chunk().prop_map(Request::CreateChunk),
         chunk().prop_map(Request::DropChunk),
@@ -138,7 +140,17 @@ fn reply() -> impl Strategy<Value = (Reply, Span, BlockMask)> {
     let plain = prop_oneof![
         Just(Reply::Done),
         Just(Reply::Durable),
-        any::<[u64; 2]>().prop_map(|[records, in_doubt]| Reply::Map { records, in_doubt }),
+        any::<(u64, u64, u32)>().prop_map(|(records, in_doubt, extents)| Reply::Map {
+            records,
+            in_doubt,
+            extents
+        }),
+        (0..=64u8, any::<(u64, u64, [u8; 32])>()).prop_map(|(end, (unsure, present, hash))| {
+            let hashes = std::array::from_fn(|n| {
+                hash.map(|byte| byte.wrapping_add(n as u8) * (present >> n & 1) as u8)
+            });
+            Reply::Summary(Box::new(Summary { end, unsure, hashes }))
+        }),
         any::<[u32; 5]>().prop_map(|[free, slots, records @ ..]| Reply::Room { free, slots, records }),
         status.prop_map(Reply::Refused),
         (any::<[bool; 3]>(), prop::collection::vec(digest, 16)).prop_map(

@@ -39,6 +39,7 @@ pub(crate) fn digest(reply: &Reply) -> u64 {
         Reply::Done => 1,
         Reply::Durable => 3,
         Reply::Map { records, .. } => *records,
+        Reply::Summary(summary) => summary.unsure ^ u64::from(summary.end),
         Reply::Room { free, .. } => (*free).into(),
         Reply::Sealed(sealed) => sealed
             .chunks

@@ -61,6 +61,7 @@ fn answers_for_coded_volumes_are_frozen() {
         Reply::Map {
             records: 1 << 63 | 3,
             in_doubt: 2,
+            extents: 0,
         },
         Reply::Room {
             free: 1,
@@ -108,4 +109,46 @@ fn each_kind_for_coded_volumes_has_one_length() {
         });
         assert!(lengths.eq([20 * u32::from(kind == Kind::RoomReply)]), "{kind:?}");
     }
+}
+
+/// Release 0.4 takes the request for one of a map, and ignores the number of records in the answer.
+#[test]
+fn summaries_are_frozen() {
+    let header = Header {
+        volume: VOLUME,
+        generation: Generation(1),
+        stable: Version(2),
+    };
+    let request = Request::Summary {
+        chunk: COLUMN,
+        first: 9,
+    };
+    let (head, ..) = encode_request(&header, &request, &mut [0; META_MAX]).unwrap();
+    assert_eq!(
+        (head.flags, &*fields(head, &[])),
+        (1, "0d 0200000000000000 02040080050000000600000009000000")
+    );
+    let mut summary = Box::<Summary>::default();
+    (summary.end, summary.unsure, summary.hashes[9][0]) = (12, 1 << 10, 7);
+    let map = Reply::Map {
+        records: 1,
+        in_doubt: 0,
+        extents: 5,
+    };
+    let frames = [Reply::Summary(summary), map].map(|reply| {
+        let mut meta = Vec::new();
+        let head = encode_reply(&reply, None, 0, &mut meta).unwrap();
+        (head.flags, fields(head, &meta))
+    });
+    let frozen = [
+        (
+            12,
+            format!(
+                "27 0000000000000000 00020000000000000004000000000000 07{}",
+                "00".repeat(31)
+            ),
+        ),
+        (0, "25 0500000000000000 01000000000000000000000000000000".into()),
+    ];
+    assert_eq!(frames, frozen);
 }
