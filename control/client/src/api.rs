@@ -31,6 +31,12 @@ pub struct ClusterStatus {
     pub volumes: Vec<VolumeSummary>,
     /// All VMs.
     pub vms: Vec<VmSummary>,
+    /// Progress of the rebuild. Absent if nothing is copied, and no disk waits for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<crate::rebuild::RebuildStatus>,
+    /// What two failed disks would cost, if volumes have two copies on many disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub double_failure: Option<String>,
     /// Progress of rebalancing.
     #[serde(default)]
     pub balance: Balance,

@@ -433,6 +433,15 @@ impl Client {
         self.get(&path("drills", name, "/placement"))
     }
 
+    /// What a real failure of the disks with these identities would cause.
+    pub fn drill_forecast(&self, name: &str, disks: &[String]) -> Result<crate::drills::DrillForecast> {
+        self.get(&path(
+            "drills",
+            name,
+            &format!("/forecast?disks={}", disks.join(",")),
+        ))
+    }
+
     /// Fetches bytes from the node, to measure its link. Returns their number.
     pub fn drill_probe(&self, name: &str) -> Result<u64> {
         match self

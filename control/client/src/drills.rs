@@ -1,7 +1,10 @@
 //! The JSON of the requests and answers for drills.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use unibody_state::Cut;
+use unibody_state::planner::forecast::Traffic;
 use utoipa::ToSchema;
 
 use crate::layout::NewLayout;
@@ -72,6 +75,26 @@ pub struct DrillVolume {
     pub is_full: bool,
     /// What its owner says, if that answers.
     pub status: Option<VolumeStatus>,
+}
+
+/// What a node says of one of its disks.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Stored {
+    /// By the number of a volume: the bytes in its replicas and their number, and the same for its columns.
+    pub volumes: BTreeMap<u32, [(u64, u64); 2]>,
+    /// The node's `--out-after`.
+    pub out_after_seconds: u64,
+}
+
+/// What a real failure of some disks would cause.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrillForecast {
+    /// Seconds until their rebuild would begin, if their node answered.
+    pub wait_seconds: u64,
+    /// The same if it did not.
+    pub out_after_seconds: u64,
+    /// The traffic of the rebuild, without the drill's own volume.
+    pub traffic: Traffic,
 }
 
 /// The name of a drill's second VM, which has no volumes. The leader deletes it with the drill.

@@ -33,6 +33,7 @@ pub mod live;
 pub mod local_request;
 pub mod moves;
 mod problem;
+pub mod rebuild;
 pub mod recovery;
 pub mod replicas;
 pub mod room;

@@ -89,6 +89,11 @@ pub enum LocalRequest {
     Vmms,
     /// The number of its guests' requests, and of those that were slow while replicas were copied. Nodes that copy ask this.
     Pressure,
+    /// Report what the volumes store on a disk, for a drill: see [`Stored`](crate::drills::Stored).
+    Stored {
+        /// The identity of the disk.
+        disk: String,
+    },
     /// A number that grows while the node has a quiet volume in use. Nodes with a busy one ask this.
     Quiet,
     /// Report for each of these VMs what the node lacks to run it (`missing`), and why it has failed to start there
@@ -124,7 +129,7 @@ impl LocalRequest {
     pub fn only_reads(&self) -> bool {
         use LocalRequest::*;
         match self {
-            Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet => true,
+            Status | Disks | Programs | RestartStatus | Vmms | Pressure | Quiet | Stored { .. } => true,
             Volume { .. } | Survey { .. } | Lacks { .. } | CheckInterface { .. } | AwaitLedger { .. } => true,
             Vm { act, .. } => matches!(act, VmAct::Status | VmAct::LastKilled | VmAct::CheckVmm { .. }),
             _ => false,

@@ -28,6 +28,9 @@ pub struct DiskStatus {
     /// Why it is not in service.
     #[serde(default)]
     pub reason: Option<String>,
+    /// For how many seconds it has been out of service. A return of less than a minute does not end that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub out_seconds: Option<u64>,
     /// The positions of an older copy and of the disk itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub older: Option<OlderStatus>,
@@ -251,6 +254,9 @@ pub struct NodeStatus {
     pub volumes: Vec<VolumeStatus>,
     /// Its reactors.
     pub reactors: Vec<ReactorStatus>,
+    /// Its part in a rebuild, as of up to five seconds ago.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<crate::rebuild::NodeRebuild>,
     /// VMs of the cluster that run on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,

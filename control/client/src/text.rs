@@ -88,6 +88,17 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// Formats an estimate of a time: `50 s`, `30 min`, `2.5 h`, `9 days`.
+pub fn rough_time(seconds: u64) -> String {
+    let tenths = |unit: f64| (seconds as f64 / unit * 10.0).round() / 10.0;
+    match seconds {
+        ..100 => format!("{seconds} s"),
+        100..5_400 => format!("{} min", (seconds + 30) / 60),
+        5_400..172_800 => format!("{} h", tenths(3_600.0)),
+        _ => format!("{} days", tenths(86_400.0)),
+    }
+}
+
 /// The error for a path that is not UTF-8.
 pub fn not_text(path: &Path) -> String {
     format!(
@@ -179,6 +190,8 @@ mod tests {
         assert_eq!(size(4096), "4 KiB");
         assert_eq!(size(1 << 30), "1 GiB");
         assert_eq!(size(3 << 29), "1.5 GiB");
+        let times = [50, 1_800, 9_000, 777_600].map(rough_time);
+        assert_eq!(times, ["50 s", "30 min", "2.5 h", "9 days"]);
     }
     use crate::local_request::Fault;
 

@@ -16,8 +16,19 @@ const SAMPLE_PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two samples while no volume heals, so that an idle node can sleep.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
 
-/// Samples: the time, and how many regions remained.
-type Samples = VecDeque<(Instant, u64)>;
+/// Samples: the time, and how much remained.
+pub(super) type Samples = VecDeque<(Instant, u64)>;
+
+/// Adds a sample. One that is older than the window is kept, so that the samples always cover all of it.
+pub(super) fn push(samples: &mut Samples, now: Instant, remaining: u64) {
+    samples.push_back((now, remaining));
+    while samples
+        .get(1)
+        .is_some_and(|(at, _)| now.duration_since(*at) >= WINDOW)
+    {
+        samples.pop_front();
+    }
+}
 
 /// The samples of each volume that heals.
 #[derive(Default)]
@@ -36,15 +47,11 @@ impl HealEta {
     pub(crate) fn add_sample(&mut self, now: Instant, healing: &BTreeMap<&str, u64>) {
         self.volumes.retain(|name, _| healing.contains_key(&**name));
         for (name, remaining) in healing {
-            let samples = self.volumes.entry((*name).to_owned()).or_default();
-            samples.push_back((now, *remaining));
-            // Keep one sample that is older than the window, so that the samples always cover the whole window.
-            while samples
-                .get(1)
-                .is_some_and(|(at, _)| now.duration_since(*at) >= WINDOW)
-            {
-                samples.pop_front();
-            }
+            push(
+                self.volumes.entry((*name).to_owned()).or_default(),
+                now,
+                *remaining,
+            );
         }
         let pause = if self.volumes.is_empty() {
             IDLE_PAUSE
@@ -65,7 +72,7 @@ impl HealEta {
 
 /// The time that `remaining` regions will take at the pace of these samples, in seconds; `None` if nothing was healed
 /// in them.
-fn seconds(samples: &Samples, remaining: u64) -> Option<u64> {
+pub(super) fn seconds(samples: &Samples, remaining: u64) -> Option<u64> {
     let (first, last) = (samples.front()?.0, samples.back()?.0);
     let pairs = samples.iter().zip(samples.iter().skip(1));
     let healed: u64 = pairs

@@ -10,7 +10,7 @@
 //! treats them differently.
 //!
 //! * `disks`, `volumes`: the two controllers; `context`: what they share; `input`: what they react to
-//! * `status`, `heal_eta`, `limits`, `notices`: what the node reports
+//! * `status`, `heal_eta`, `rebuild`, `limits`, `notices`: what the node reports
 //!
 //! Invariants:
 //! * A volume is served only under a generation that this process has requested, never under one of an earlier process.
@@ -23,6 +23,7 @@ mod heal_eta;
 mod input;
 mod limits;
 mod notices;
+mod rebuild;
 mod status;
 pub(crate) mod volumes;
 
@@ -95,6 +96,7 @@ pub(crate) struct Agent {
     pub(crate) is_current: bool,
     follower: Follower,
     heal_eta: HealEta,
+    rebuild: rebuild::Rebuild,
     limits: Limits,
     inputs: mpsc::Receiver<Input>,
     /// Inputs that have arrived together. The proposals that they cause are flushed together.
@@ -134,6 +136,7 @@ impl Agent {
             is_current: false,
             follower: Follower::default(),
             heal_eta: HealEta::default(),
+            rebuild: Default::default(),
             limits: Limits::new(setup.cache_bytes, setup.me == NodeId::LOCAL),
             inputs,
             batch: VecDeque::new(),
@@ -292,6 +295,9 @@ impl Agent {
         if self.heal_eta.due(now) {
             let shards = self.context.plane.status();
             self.heal_eta.add_sample(now, &self.volumes.healing(&shards));
+            let left = self.volumes.rebuilding(&self.view.state, &shards);
+            self.rebuild
+                .add_sample(now, left, &shards, |index| &self.disks.get(index).name);
             self.volumes.spare_unavailable(&shards);
             // The reactors are awake now.
             if self.limits.due(now) {
@@ -340,6 +346,7 @@ impl Agent {
             disks: self.disks.status(state, shards),
             volumes,
             reactors: shards.iter().map(status::reactor_status).collect(),
+            rebuild: self.rebuild.report(),
             notices,
             held_back: self.held_back(),
             ..NodeStatus::default()

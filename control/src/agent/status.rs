@@ -35,6 +35,7 @@ pub(crate) fn disk_status(disk: &NodeDisk, state: &State, shards: &[ShardStatus]
         domain: disk.spec.domain.clone().unwrap_or_default(),
         state: phase.into(),
         reason,
+        out_seconds: disk.out_for(std::time::Instant::now()).map(|time| time.as_secs()),
         older: disk.older.map(|copy| OlderStatus {
             found: (copy.found.checkpoint, copy.found.journal),
             recorded: (copy.recorded.checkpoint, copy.recorded.journal),
@@ -102,6 +103,26 @@ pub(crate) fn healing<'a>(
     healing
         .filter_map(|(index, mirror)| Some((name(*index)?, remaining_regions(mirror))))
         .collect()
+}
+
+/// The bytes that volumes have left to rebuild, and their unreadable regions. `record` returns the record of a volume.
+pub(crate) fn rebuilding<'a>(
+    shards: &[ShardStatus],
+    record: impl Fn(VolumeIndex) -> Option<&'a Volume>,
+) -> (u64, u64) {
+    let volumes = shards.iter().flat_map(|shard| &shard.volumes);
+    let is_rebuilding = |(index, mirror): &&(VolumeIndex, MirrorStatus)| {
+        mirror.regions_to_rebuild > 0
+            && record(*index).is_some_and(|record| state(mirror, record.is_full()) != "moving")
+    };
+    volumes
+        .filter(is_rebuilding)
+        .fold((0, 0), |(bytes, unreadable), (_, mirror)| {
+            (
+                bytes + mirror.bytes_to_rebuild,
+                unreadable + mirror.regions_unreadable,
+            )
+        })
 }
 
 /// The status of a volume that is attached to this node. `mirror` is the report of its reactor, if there is one.

@@ -7,16 +7,21 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::future::join_all;
-use unibody_client::drills::{DrillStatus, DrillVolume, NewDrill, Renewal};
+use serde::Deserialize;
+use unibody_client::drills::{DrillForecast, DrillStatus, DrillVolume, NewDrill, Renewal, Stored};
+use unibody_client::local_request::LocalRequest;
 use unibody_dataplane::code::Group;
 use unibody_dataplane::geometry::Geometry;
+use unibody_state::planner::{early, forecast};
 use unibody_state::{
     Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
     Volume, planner,
 };
+use utoipa::IntoParams;
 
-use super::extract::{JsonBody, Path};
+use super::extract::{JsonBody, Path, Query};
 use super::{Api, Done, Reply};
+use crate::cluster::DiskReport;
 use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::room;
 use crate::cluster::handle::volumes::status_at;
@@ -187,6 +192,66 @@ pub(super) async fn drill_placement(
             .collect()
     };
     Ok(Json(chunks.chain(volume.columns.groups().map(homes)).collect()))
+}
+
+/// The disks whose failure is forecast.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Victims {
+    /// Their identities, separated by commas.
+    disks: String,
+}
+
+/// What a real failure of these disks would cause, by the present placement, owners and data.
+#[utoipa::path(get, path = "/v1/drills/{name}/forecast", params(("name" = String, Path), Victims), responses((status = 200, body = DrillForecast)))]
+pub(super) async fn drill_forecast(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(Victims { disks }): Query<Victims>,
+) -> Reply<DrillForecast> {
+    let (view, _) = api.view().await;
+    let own = find(&view.state, &name)?.volume;
+    let victims = find_disks(&view.state, &Vec::from_iter(disks.split(',').map(String::from)))?;
+    let mut all = Stored::default();
+    for disk in &victims {
+        let request = LocalRequest::Stored {
+            disk: disk.to_string(),
+        };
+        let answer = (api.ask(&view.state, view.state.disks[disk].node, request).await).map_err(conflict)?;
+        let stored: Stored = serde_json::from_value(answer).map_err(|error| conflict(error.to_string()))?;
+        all.out_after_seconds = stored.out_after_seconds;
+        for (volume, sums) in stored.volumes.into_iter().filter(|(volume, _)| *volume != own) {
+            for (all, (bytes, count)) in all.volumes.entry(volume).or_default().iter_mut().zip(sums) {
+                *all = (all.0 + bytes, all.1 + count);
+            }
+        }
+    }
+    let mut report = DiskReport::default();
+    report.update(&view.state, &api.reports(&view.state).await);
+    let observed = planner::ObservedState {
+        online: report.online,
+        missing: report.missing,
+        usage: report.usage,
+        ..Default::default()
+    };
+    let planning = tokio::task::spawn_blocking(move || {
+        let traffic = forecast::traffic(&view.state, &observed, &victims, |volume| {
+            let sums = all.volumes.get(&volume.id).copied().unwrap_or_default();
+            sums.map(|(bytes, count)| bytes / count.max(1))
+        });
+        let is_early = forecast::is_early(&view.state, &observed, &victims, &traffic);
+        let most = if is_early {
+            early::FAILED_AFTER.as_secs()
+        } else {
+            u64::MAX
+        };
+        DrillForecast {
+            wait_seconds: all.out_after_seconds.min(most),
+            out_after_seconds: all.out_after_seconds,
+            traffic,
+        }
+    });
+    Ok(Json(planning.await.map_err(|error| conflict(error.to_string()))?))
 }
 
 /// 16 MiB of zeros, by which a drill measures the link to this node.

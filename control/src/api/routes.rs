@@ -85,7 +85,7 @@ routes! {
         backups::disconnect_repository, backups::schedule_backups, backups::set_backup_rule,
         balancer::set_balancing,
         disks::accept_older_disk, disks::give_up_disk, disks::remove_disk, disks::set_disk_class,
-        drills::begin_drill, drills::drill_placement, drills::drill_probe, drills::end_drill,
+        drills::begin_drill, drills::drill_forecast, drills::drill_placement, drills::drill_probe, drills::end_drill,
         drills::renew_drill, moves::arrival, networks::create_network, networks::delete_network,
         networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, nodes::remove_node,
         nodes::set_memory, salvage::salvage_volume, settings::set_default_code, settings::set_settings,

@@ -33,6 +33,8 @@ const OLDER_PAUSE_MAX: Duration = Duration::from_secs(3600);
 const OLDER_PAUSE_FACTOR: u32 = 20;
 /// If a disk has not failed for this long, its next failure starts the retries again.
 const RETRY_RESET: Duration = Duration::from_secs(3600);
+/// A disk that fails again within this time has not really returned.
+const RETURN_MIN: Duration = Duration::from_secs(60);
 /// How long the answer to an operator who takes a disk out of service is delayed by its last I/O.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -103,6 +105,9 @@ pub(crate) struct NodeDisk {
     /// How often the disk has failed or was taken out of service.
     pub(crate) failures: u64,
     pub(crate) monitor: Monitor,
+    /// Since when it has been out of service, apart from short returns, and when it last came into service.
+    out_since: Instant,
+    in_since: Option<Instant>,
     failed_at: Option<Instant>,
     retries: u32,
     retry_at: Option<Instant>,
@@ -149,6 +154,8 @@ impl NodeDisk {
             ledger: Default::default(),
             failures: 0,
             monitor: Monitor::default(),
+            out_since: Instant::now(),
+            in_since: None,
             failed_at: None,
             retries: 0,
             retry_at: None,
@@ -194,11 +201,39 @@ impl NodeDisk {
         (specified, None)
     }
 
+    /// Records that the disk is in service.
+    pub(crate) fn enter_service(&mut self, now: Instant) {
+        // The first opening ends no failure.
+        let since = if self.failures == 0 {
+            now.checked_sub(RETURN_MIN)
+        } else {
+            None
+        };
+        (self.phase, self.in_since) = (Phase::Online, Some(since.unwrap_or(now)));
+    }
+
+    fn leave_service(&mut self, phase: Phase, now: Instant) {
+        if self
+            .in_since
+            .take()
+            .is_some_and(|since| now.duration_since(since) >= RETURN_MIN)
+        {
+            self.out_since = now;
+        }
+        self.phase = phase;
+    }
+
+    /// For how long the disk has been out of service, if it is.
+    pub(crate) fn out_for(&self, now: Instant) -> Option<Duration> {
+        (self.phase != Phase::Online).then(|| now.duration_since(self.out_since))
+    }
+
     /// Takes the disk out of service for an operator. The receiver is disconnected when the reactor has released the
     /// disk.
     pub(crate) fn take_out(&mut self, plane: &Plane) -> mpsc::Receiver<()> {
         let (sender, released) = mpsc::channel();
-        (self.by_hand, self.phase, self._in_use) = (true, Phase::Leaving, Some(sender));
+        (self.by_hand, self._in_use) = (true, Some(sender));
+        self.leave_service(Phase::Leaving, Instant::now());
         plane.fail_disk(self.index);
         released
     }
@@ -213,7 +248,7 @@ impl NodeDisk {
     /// Handles the report of the disk's reactor that the device has not answered for too long.
     pub(crate) fn device_hangs(&mut self, plane: &Plane) {
         if self.phase == Phase::Online {
-            self.phase = Phase::Leaving;
+            self.leave_service(Phase::Leaving, Instant::now());
             tracing::error!(
                 disk = self.name,
                 "disk {} does not answer and is taken out of service",
@@ -225,7 +260,7 @@ impl NodeDisk {
 
     /// Records that the disk is out of service or could not be opened. It is retried unless it has failed too often.
     pub(crate) fn failed(&mut self, reason: String, now: Instant) {
-        self.phase = Phase::Failed(reason);
+        self.leave_service(Phase::Failed(reason), now);
         (self.up, self._in_use, self.older) = (None, None, None);
         self.failures += 1;
         let last = self.failed_at.replace(now);
@@ -332,6 +367,22 @@ mod tests {
         }
         assert_eq!(fails(RETRY_FIRST), (false, false));
         assert_eq!(fails(seldom), (true, true));
+    }
+
+    #[test]
+    fn a_short_return_does_not_end_the_time_out_of_service() {
+        let (mut disk, start) = (
+            NodeDisk::new(DiskIndex(0), "d.img".parse().unwrap()),
+            Instant::now(),
+        );
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut serves = |from, to| {
+            disk.enter_service(at(from));
+            assert_eq!(disk.out_for(at(to)), None);
+            disk.failed("errors".into(), at(to));
+            disk.out_for(at(to + 1)).unwrap().as_secs()
+        };
+        assert_eq!([serves(100, 110), serves(115, 120), serves(130, 190)], [1, 11, 1]);
     }
 
     #[test]

@@ -54,6 +54,8 @@ pub const FORMAT_WITH_GUESTS: u32 = 23;
 pub const FORMAT_WITH_ANCESTRY: u32 = 24;
 /// The first format that records damaged extents and unfinished volumes.
 pub const FORMAT_WITH_DAMAGE: u32 = 24;
+/// The first format in which all owners wait for an old copy before they give up a block, so that a failed disk is rebuilt at once.
+pub const FORMAT_WITH_EARLY_REBUILDS: u32 = 24;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///

@@ -121,8 +121,13 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         vms_table(text, &status.vms);
     }
     backlogs(text, status.volumes.iter().map(|volume| &volume.volume));
-    if let Some(line) = healing(status.volumes.iter().map(|volume| &volume.volume)) {
+    let rebuild = status.rebuild.as_ref();
+    let line = rebuild.and_then(|rebuild| Some(format!("Rebuild: {}.", rebuild.line()?)));
+    if let Some(line) = line.or_else(|| healing(status.volumes.iter().map(|volume| &volume.volume))) {
         text.line(format_args!("\n{line}"));
+    }
+    for wait in rebuild.iter().flat_map(|rebuild| &rebuild.waits) {
+        text.line(format_args!("Waiting: {wait}."));
     }
     text.line(format_args!("\n{}", space(status)));
     text.notes(status.space.classes.iter().map(
@@ -145,6 +150,9 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         },
     ));
     headroom(text, status);
+    if let Some(risk) = &status.double_failure {
+        text.line(format_args!("Two copies: {risk}."));
+    }
     for warning in &status.warnings {
         text.line(format_args!("Warning: {warning}"));
     }

@@ -141,6 +141,24 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
     assert!(status == 0 && certificate["rebuild"]["bound"]["seconds"].as_f64() > Some(0.0));
     let counters = cluster.volume().unwrap()["counters"].clone();
     assert_eq!(counters["bytes_synced"], 0, "v took no part");
+    let forecast = &certificate["forecast"];
+    let is_of_v = forecast["bytes"]
+        .as_u64()
+        .is_some_and(|bytes| (1 << 20..=8 << 20).contains(&bytes));
+    assert!(
+        is_of_v && forecast["wait_s"].as_u64() > Some(0) && forecast["seconds"].as_f64() > Some(0.0),
+        "{forecast}"
+    );
+    let sum = |what: &str| {
+        each(&certificate["shares"])
+            .map(|share| share[what].as_u64().unwrap())
+            .sum::<u64>()
+    };
+    assert!(
+        sum("read") >= 32 << 20 && sum("written") >= 32 << 20,
+        "{}",
+        certificate["shares"]
+    );
 
     let (status, certificate) = certify(drill(
         &cluster,

@@ -12,6 +12,7 @@ pub(crate) mod linux_life;
 mod load;
 pub(crate) mod moves;
 mod networks;
+mod rebuilds;
 mod restored;
 mod room;
 mod security;

@@ -213,7 +213,11 @@ pub(crate) const SUITES: &[Suite] = &[
         name: "seeds-node",
         minutes: 13,
         tests: &["unibody-dataplane store::tests::crash::crashes_and_closes_over_many_boots"],
-        again: &["unibody-tests::sim node", "unibody-tests::sim salvage::"],
+        again: &[
+            "unibody-tests::sim node",
+            "unibody-tests::sim salvage::",
+            "unibody-tests::sim cables::",
+        ],
         ..SEEDS
     },
     Suite {

@@ -510,7 +510,7 @@ impl Disks {
         }
         let disk = self.get_mut(index);
         tracing::debug!(disk = disk.name, "disk {} is in service", disk.name);
-        disk.phase = Phase::Online;
+        disk.enter_service(std::time::Instant::now());
         disk.up = Some(up);
         disk.faults = opened.faults;
         disk.is_encrypted = opened.is_encrypted;

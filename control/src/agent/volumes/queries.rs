@@ -95,6 +95,13 @@ impl Volumes {
         status::healing(shards, |index| Some(&*self.attachments.get(index)?.name))
     }
 
+    /// The bytes that the volumes have left to rebuild, and their unreadable regions.
+    pub(in crate::agent) fn rebuilding(&self, state: &State, shards: &[ShardStatus]) -> (u64, u64) {
+        status::rebuilding(shards, |index| {
+            Some(&**state.volumes.get(&self.attachments.get(index)?.name)?)
+        })
+    }
+
     /// The status of all volumes that are attached to this node.
     pub(in crate::agent) fn status(&self, state: &State, shards: &[ShardStatus]) -> Vec<VolumeStatus> {
         let mirrors = status::mirrors(shards);

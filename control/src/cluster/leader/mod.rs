@@ -3,7 +3,7 @@
 //!
 //! * `failover`: moves volumes and VMs off dead nodes, and gives an owner to every volume and a node to every VM
 //! * `vacate`: moves VMs off nodes that are drained or in maintenance
-//! * [`evacuate`]: moves replicas off disks that are removed, drained or lost
+//! * [`evacuate`]: moves replicas off disks that are removed, drained, failed or lost
 //! * `balancing`: moves replicas so that all disks are equally full; `slow`: finds disks that are much slower than the
 //!   others
 //! * `reports`: the nodes' reports about their disks; `drill`: watches a drill, and cleans up after it
@@ -20,7 +20,7 @@ mod reports;
 mod slow;
 pub(crate) mod vacate;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use events::Recorded;
 use failover::{Action, VmFacts};
 pub(crate) use reports::{DiskReport, Reports, older_copies};
-use unibody_state::planner::{NodeHealth, ObservedState, evacuate};
+use unibody_state::planner::{NodeHealth, ObservedState, early, evacuate};
 use unibody_state::{Command, Disk, NodeId, Refused, State};
 
 use super::COMMANDS_PER_ENTRY;
@@ -103,6 +103,8 @@ struct Memory {
     joined: BTreeMap<NodeId, Option<Instant>>,
     /// Since when a disk has been out of service although its node answers.
     missing_since: BTreeMap<Disk, Instant>,
+    /// The disks that were failed or lost, until what had not left them has been taken back.
+    away: BTreeSet<Disk>,
     /// When the balance of disks was last checked.
     balance_checked: Option<Instant>,
     moves: balancing::Window,
@@ -159,12 +161,26 @@ impl Memory {
         let is_away = |disk: Disk| report.missing.contains(&disk) || health(&disk) != Some(&NodeHealth::Up);
         let mut older = report.older;
         older.retain(|older| is_away(Disk(older.disk)));
-        let online = report.online.into_iter();
+        let is_up = |disk: &Disk| health(disk) == Some(&NodeHealth::Up);
+        let has_failed = |disk: &Disk| {
+            let seen = self
+                .missing_since
+                .get(disk)
+                .map(|since| now.duration_since(*since));
+            seen.max(report.out_for.get(disk).copied()) >= Some(early::FAILED_AFTER)
+                && is_up(disk)
+                && older.iter().all(|older| older.disk != disk.0)
+        };
+        let failed: BTreeSet<_> = report.failed.into_keys().filter(has_failed).collect();
+        let lost: BTreeSet<_> = state.disks.keys().filter(lost).copied().collect();
+        let online: BTreeSet<_> = report.online.into_iter().filter(is_up).collect();
+        self.away.extend(failed.union(&lost));
+        self.away.retain(|disk| state.disks.contains_key(disk));
         ObservedState {
-            online: online
-                .filter(|disk| health(disk) == Some(&NodeHealth::Up))
-                .collect(),
-            lost: state.disks.keys().filter(lost).copied().collect(),
+            returned: self.away.intersection(&online).copied().collect(),
+            online,
+            failed,
+            lost,
             missing: report.missing,
             usage: report.usage,
             slow: report.slow,
@@ -203,6 +219,9 @@ impl Memory {
             return Vec::new();
         }
         let commands = evacuate::plan(&view.state, &observed);
+        if commands.is_empty() {
+            self.away.retain(|disk| !observed.returned.contains(disk));
+        }
         // Balancing would disturb what a drill measures.
         if !commands.is_empty()
             || view.state.running_drill().is_some()
@@ -386,6 +405,52 @@ mod tests {
             "the disk is back, or its node does not answer"
         );
         assert!(!is_lost(1802, &[disk]));
+    }
+
+    #[test]
+    fn a_new_leader_takes_the_time_out_of_service_from_the_node() {
+        let (disk, start) = (Disk(DiskUuid(1)), Instant::now());
+        let state = state_with([disk.0]);
+        let has_failed = |memory: &mut Memory, seconds, status: &str, out_seconds| {
+            let disks = vec![unibody_client::status::DiskStatus {
+                uuid: disk.to_string(),
+                state: status.into(),
+                out_seconds,
+                ..Default::default()
+            }];
+            let (mut report, node) = (
+                DiskReport::default(),
+                unibody_client::status::NodeStatus {
+                    disks,
+                    ..Default::default()
+                },
+            );
+            report.update(&state, &[(NodeId::LOCAL, node)].into());
+            let (nodes, now) = (
+                [(NodeId::LOCAL, NodeHealth::Up)].into(),
+                start + Duration::from_secs(seconds),
+            );
+            let observed = memory.observe(&state, nodes, report, now, Duration::MAX);
+            (observed.failed.contains(&disk), observed.returned.contains(&disk))
+        };
+        let at_once =
+            |status, out_seconds| has_failed(&mut Memory::default(), 0, status, Some(out_seconds)).0;
+        assert_eq!(
+            [
+                at_once("failed", 49),
+                at_once("failed", 50),
+                at_once("opening", 900)
+            ],
+            [false, true, false]
+        );
+        let mut memory = Memory::default();
+        let seen = [(0, "failed"), (50, "failed"), (51, "online")]
+            .map(|(at, status)| has_failed(&mut memory, at, status, None));
+        assert_eq!(
+            seen,
+            [(false, false), (true, false), (false, true)],
+            "an older node does not say"
+        );
     }
 
     #[test]

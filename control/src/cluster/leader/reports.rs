@@ -28,6 +28,8 @@ pub(crate) struct DiskReport {
     pub(crate) missing: BTreeSet<Disk>,
     /// Those of `missing` that their node is not just opening, each with the reason.
     pub(crate) failed: BTreeMap<Disk, String>,
+    /// For how long those have been out of service according to their nodes. A new leader need not begin the wait anew.
+    pub(crate) out_for: BTreeMap<Disk, Duration>,
     /// How full the disks are.
     pub(crate) usage: DiskUsage,
     /// A disk that has been slow for a long time: see [`Speeds::update`].
@@ -47,6 +49,7 @@ impl DiskReport {
         self.online.clear();
         self.missing.clear();
         self.failed.clear();
+        self.out_for.clear();
         for (&disk, record) in &state.disks {
             let Some(node) = reported.get(&record.node) else {
                 continue;
@@ -61,6 +64,7 @@ impl DiskReport {
             } else {
                 self.missing.insert(disk);
                 self.failed.extend(failure(node, &uuid).map(|why| (disk, why)));
+                self.out_for.extend(out_for(node, &uuid).map(|time| (disk, time)));
             }
         }
         self.usage.complete = balance::complete(state);
@@ -106,6 +110,18 @@ fn failure(node: &NodeStatus, uuid: &str) -> Option<String> {
         None if node.disks.iter().any(|found| found.state == "opening") => None,
         None => Some("its node has not found it".into()),
     }
+}
+
+/// For how long a disk has been out of service. A node that has never opened it knows only the paths at which it has found nothing.
+fn out_for(node: &NodeStatus, uuid: &str) -> Option<Duration> {
+    let listed = |uuid: &str| {
+        node.disks
+            .iter()
+            .filter(|found| found.uuid == uuid)
+            .map(|found| found.out_seconds)
+            .min()
+    };
+    listed(uuid).or_else(|| listed(""))?.map(Duration::from_secs)
 }
 
 /// The last report, the speeds of the disks, and the nodes that are down. Shared by the API, which collects the

@@ -175,6 +175,10 @@ impl Member {
             tick: TICK,
         })?;
         agent.notices = notices;
+        agent
+            .context
+            .plane
+            .set_out_after(Duration::from_secs(config.out_after_s));
         for spec in specs {
             agent.disks.add(spec)?;
         }

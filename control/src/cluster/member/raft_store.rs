@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use unibody_dataplane::config::Change;
-use unibody_state::{Applied, Command, Disk, NodeId, Refused, State};
+use unibody_state::{Applied, Command, Disk, NodeId, Refused, ReplicaState, State};
 
 use crate::cluster::COMMANDS_PER_ENTRY;
 use crate::raft::{Cluster, ProposeError, RequestId};
@@ -22,6 +22,8 @@ use crate::state_store::{Answer, StateStore, View};
 
 /// Pause before a proposal is repeated.
 const PAUSE: Duration = Duration::from_millis(100);
+/// While several volumes are rebuilt, their proposals wait so long for each other. Each entry costs every node a flush.
+const LINGER: Duration = Duration::from_millis(50);
 
 /// The control state of a cluster.
 pub(super) struct RaftStore {
@@ -67,7 +69,7 @@ impl StateStore for RaftStore {
 }
 
 async fn run(cluster: Arc<Cluster>, mut proposals: mpsc::UnboundedReceiver<(Command, Answer)>) {
-    let mut waiting = Vec::new();
+    let (mut waiting, mut was_batch) = (Vec::new(), false);
     loop {
         if !waiting.is_empty() {
             tokio::time::sleep(PAUSE).await;
@@ -77,7 +79,15 @@ async fn run(cluster: Arc<Cluster>, mut proposals: mpsc::UnboundedReceiver<(Comm
             return;
         }
         waiting.extend(std::iter::from_fn(|| proposals.try_recv().ok()));
+        let (view, end) = (cluster.view(), tokio::time::Instant::now() + LINGER);
+        let can_wait = |(command, _): &(Command, Answer)| is_of_rebuild(&view.state, command);
+        let mut lingers = (was_batch || waiting.len() > 1) && waiting.iter().all(can_wait);
+        while lingers && let Ok(Some(next)) = tokio::time::timeout_at(end, proposals.recv()).await {
+            lingers = can_wait(&next);
+            waiting.push(next);
+        }
         let mut ready = take_ready(&cluster, &mut waiting).await.into_iter();
+        was_batch = ready.len() > 1;
         while ready.len() > 0 {
             let (commands, answers): (Vec<_>, Vec<_>) = ready.by_ref().take(COMMANDS_PER_ENTRY).unzip();
             for (answer, outcome) in answers.into_iter().zip(propose_all(&cluster, commands).await) {
@@ -105,6 +115,25 @@ async fn take_ready(cluster: &Cluster, waiting: &mut Vec<(Command, Answer)>) -> 
         command.volume().is_none_or(|name| !held.contains(name))
     };
     waiting.extract_if(.., is_ready).collect()
+}
+
+/// Whether the command begins or ends the rebuild of replicas. No request of a guest waits for that.
+fn is_of_rebuild(state: &State, command: &Command) -> bool {
+    let Command::Propose { name, proposal } = command.unbound() else {
+        return false;
+    };
+    match &proposal.change {
+        Change::StartRebuild { .. } => true,
+        Change::MarkInSync { disk, chunks, .. } => chunks.iter().all(|&chunk| {
+            let slots = state
+                .volumes
+                .get(name)
+                .and_then(|volume| volume.chunks.get(chunk as usize));
+            (slots.into_iter().flatten())
+                .any(|slot| slot.disk.0 == *disk && slot.state == ReplicaState::Rebuilding)
+        }),
+        _ => false,
+    }
 }
 
 /// Whether the command would mark replicas on another node as stale.

@@ -2,11 +2,14 @@
 
 use serde_json::Value;
 use tokio::sync::oneshot::Sender;
+use unibody_client::drills::Stored;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
 use unibody_client::status::NodeStatus;
 use unibody_client::text::chain;
 use unibody_client::vm_control::VmAct;
+use unibody_dataplane::code::is_column;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
+use unibody_dataplane::ids::EXTENT;
 
 use super::{Member, restart};
 use crate::agent::{Agent, Cause};
@@ -38,6 +41,18 @@ impl Member {
             }
             LocalRequest::Quiet => value(context.plane.pressure().neighbours.quiet_here()),
             LocalRequest::Pressure => value(context.plane.pressure().report()),
+            LocalRequest::Stored { disk } => disks.find_online(&disk).and_then(|index| {
+                let mut stored = Stored {
+                    out_after_seconds: self.config.out_after_s,
+                    ..Stored::default()
+                };
+                for (chunk, extents) in context.plane.extents(index) {
+                    let sums = stored.volumes.entry(chunk.key.volume.0).or_default();
+                    let (bytes, count) = &mut sums[usize::from(is_column(chunk.key.layer))];
+                    (*bytes, *count) = (*bytes + u64::from(extents) * EXTENT as u64, *count + 1);
+                }
+                value(stored)
+            }),
             LocalRequest::DiskAdd { spec } => self.add_disk(&spec).map(null),
             LocalRequest::DiskReturn { disk } => disks
                 .allow_return(&disk)

@@ -44,6 +44,8 @@ pub struct DiskUsage {
     /// For each disk, the number of replicas that were in sync at the time of the report. The others are still being
     /// copied, and will need space.
     pub complete: BTreeMap<Disk, u64>,
+    /// New replicas leave disks so many percent short of being crowded.
+    pub margin: u64,
 }
 
 /// A disk counts as full above the first percentage, until it is below the second.
@@ -72,7 +74,7 @@ impl DiskUsage {
     pub fn space_for_chunks(&self, state: &State) -> BTreeMap<Disk, u64> {
         let counts = state.volumes.counts();
         let chunks_left = |(disk, used): (&Disk, &u64)| {
-            let bytes = state.disks.get(disk)?.bytes / 100 * CROWDED.0.saturating_sub(*used);
+            let bytes = state.disks.get(disk)?.bytes / 100 * CROWDED.0.saturating_sub(*used + self.margin);
             let present = counts.disks.get(disk).map_or(0, |load| load.replicas);
             let arriving = present.saturating_sub(self.complete.get(disk).copied().unwrap_or(present));
             // Otherwise a disk that is hardly larger than a chunk would never be rebuilt. If the replica does not fit, it is refused.

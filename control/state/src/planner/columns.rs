@@ -24,6 +24,8 @@ struct Candidate<'a> {
     mib: u128,
     /// Its columns once all moves have ended.
     columns: u64,
+    /// Those of them that have to be built.
+    arriving: u64,
     /// How many more its chunk table takes, and how many full ones its free space.
     entries: u64,
     room: u64,
@@ -71,6 +73,7 @@ impl<'a> ColumnPlacer<'a> {
                 class: record.class(),
                 mib: (record.bytes >> 20).max(1).into(),
                 columns: load.columns - load.columns_leaving,
+                arriving: load.columns_arriving,
                 entries: record.replicas_max().saturating_sub(load.entries()),
                 room: room
                     .get(&disk)
@@ -118,7 +121,8 @@ impl<'a> ColumnPlacer<'a> {
         self.placed.into_iter().map(command).collect()
     }
 
-    /// The emptiest disk that `fits`, outside of the failure domains of the other columns of a group.
+    /// The emptiest disk that `fits`, outside of the failure domains of the other columns of a group. For a column that cannot be
+    /// read, it is the one with the fewest to build.
     fn best(
         &self,
         volume: &Volume,
@@ -144,14 +148,19 @@ impl<'a> ColumnPlacer<'a> {
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15);
             (mixed ^ mixed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         };
+        let is_repair = !volume.columns.homes(column).is_empty()
+            && !volume.columns.is_new(group)
+            && whole.is_none_or(|disk| !self.observed.online.contains(&disk));
+        let fill = |to: &Candidate<'_>| (u128::from(to.columns) << 40) / to.mib;
         usable
-            .min_by_key(|&(at, to)| (to.is_full, (u128::from(to.columns) << 40) / to.mib, draw(at)))
+            .min_by_key(|&(at, to)| (to.is_full, to.arriving * u64::from(is_repair), fill(to), draw(at)))
             .map(|(at, _)| at)
     }
 
     fn put(&mut self, name: &'a String, group: Group, (column, at): (u32, usize), is_new: bool) {
         let to = &mut self.disks[at];
         (to.columns, to.entries, to.room) = (to.columns + 1, to.entries - 1, to.room - u64::from(!is_new));
+        to.arriving += u64::from(!is_new);
         self.placed
             .entry((name, group.scheme))
             .or_default()
@@ -298,6 +307,31 @@ pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
     let mut placer = ColumnPlacer::new(state, observed);
     coded(state)
         .for_each(|name| _ = placer.house(name, |disk| state.leaves(disk) || observed.lost.contains(&disk)));
+    placer.commands()
+}
+
+/// Ends the moves of columns whose disks have just returned.
+pub(super) fn take_back(state: &State, observed: &ObservedState) -> Vec<Command> {
+    if observed.returned.is_empty() {
+        return Vec::new();
+    }
+    let mut placer = ColumnPlacer::new(state, observed);
+    for name in coded(state) {
+        for (column, homes) in (0..).zip(state.volumes[name].columns.iter()) {
+            if let [whole, _] = homes
+                && observed.returned.contains(&whole.disk)
+                && state.usable(whole.disk.0).is_some()
+                && placer.count < PLACED_MAX
+            {
+                placer
+                    .placed
+                    .entry((name, whole.scheme))
+                    .or_default()
+                    .push((column, whole.disk.0));
+                placer.count += 1;
+            }
+        }
+    }
     placer.commands()
 }
 

@@ -1,5 +1,5 @@
 //! Evacuation: replicas move off disks that an operator removes, off the disks of a drained node (one disk after the
-//! other), and off lost disks.
+//! other), and off lost disks. `early` does not wait until a failed disk is lost.
 //!
 //! A chunk does not lose redundancy when it moves. It first gets an additional replica on another disk, which the owner
 //! brings up to date. The old replica is removed only when the volume's full number of other replicas is in sync, on
@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 use unibody_dataplane::columns::HomeState;
 
 use super::balance::DiskUsage;
-use super::{NodeHealth, ObservedState, Placer, older, placer};
+use super::{NodeHealth, ObservedState, Placer, early, older, placer};
 use crate::{Command, Disk, Replica, ReplicaState, State, Volume};
 
 /// Most replicas that start to move in one round.
-const MOVES_MAX: usize = 512;
+pub(super) const MOVES_MAX: usize = 512;
 /// Most chunks in a command that moves no replicas.
 const CHUNKS_MAX: usize = 4096;
 
@@ -53,6 +53,11 @@ pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
         }
     }
     commands.extend(super::columns::plan(&after, observed));
+    for plan in [early::take_back, early::plan] {
+        if commands.is_empty() {
+            commands = plan(state, observed);
+        }
+    }
     commands
 }
 
@@ -127,7 +132,7 @@ pub fn can_evacuate(state: &State, disk: Disk, online: &BTreeSet<Disk>, usage: &
 
 /// Plans the next steps to empty a disk that is being removed or is lost. `after`: the state after all commands so far,
 /// which is updated.
-fn empty_disk(
+pub(super) fn empty_disk(
     after: &mut Cow<'_, State>,
     disk: Disk,
     observed: &ObservedState,
@@ -208,7 +213,7 @@ fn move_stale(
 }
 
 /// Calls `command` for each volume that has a replica on the disk. Returns the commands, and applies them to `after`.
-fn for_each_volume(
+pub(super) fn for_each_volume(
     after: &mut Cow<'_, State>,
     disk: Disk,
     mut command: impl FnMut(&State, &str, &Volume) -> Option<Command>,
@@ -226,7 +231,7 @@ fn for_each_volume(
 }
 
 /// Limits a list to the room that is left in this round, and subtracts it from `room`.
-fn take_room<T>(mut to: Vec<T>, room: &mut usize) -> Vec<T> {
+pub(super) fn take_room<T>(mut to: Vec<T>, room: &mut usize) -> Vec<T> {
     to.truncate(*room);
     *room -= to.len();
     to

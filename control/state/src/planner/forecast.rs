@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::balance::FULL;
 use super::columns::ColumnPlacer;
-use super::{ObservedState, Placer};
+use super::{ObservedState, Placer, early};
 use crate::{Command, Disk, LayoutCommand, NodeId, Replica, ReplicaState, State, Volume};
 
 /// The part of their time that the busiest disk or link is in use during a rebuild without guests. Measured in the rig.
@@ -110,6 +111,31 @@ impl Traffic {
         let parts = self.parts(rates).map(|(seconds, part)| (seconds / USE, part));
         parts.chain(owners).max_by(|a, b| a.0.total_cmp(&b.0))
     }
+}
+
+/// Whether the rebuild of the `victims` would begin before they count as lost, and could end.
+pub fn is_early(
+    state: &State,
+    observed: &ObservedState,
+    victims: &BTreeSet<Disk>,
+    traffic: &Traffic,
+) -> bool {
+    let failed = ObservedState {
+        missing: observed.missing.union(victims).copied().collect(),
+        ..ObservedState::default()
+    };
+    let has_room = |(disk, used): (&Disk, &u64)| {
+        let room =
+            state.disks.get(disk).map_or(0, |record| record.bytes) / 100 * FULL.0.saturating_sub(*used);
+        traffic
+            .written
+            .get(&disk.to_string())
+            .is_none_or(|&bytes| bytes <= room)
+    };
+    victims
+        .iter()
+        .all(|&disk| early::hindrance(state, &failed, disk).is_none())
+        && observed.usage.used.iter().all(has_room)
 }
 
 /// The traffic if the `victims` failed now. `stored` gives the bytes in a volume's average replica on them, and in its average column.

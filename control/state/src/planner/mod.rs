@@ -5,11 +5,15 @@
 //! chunk's other replicas. So the disks fill evenly, and the chunks of a disk have their other replicas spread over all
 //! the others: when a disk is lost, all of them take part in the rebuild. If it is known which node will use a volume,
 //! the first replica goes to one of that node's own disks, as long as that disk is hardly fuller than the average.
+//!
+//! Repairs are spread evenly instead, so that all disks write at once. An empty disk gets no more of them than the others, and the
+//! balancer fills it afterwards.
 
 pub mod balance;
 pub mod classes;
 pub mod columns;
 pub mod copies;
+pub mod early;
 pub mod evacuate;
 pub mod forecast;
 pub mod headroom;
@@ -93,6 +97,8 @@ struct Candidate<'a> {
     bytes: u64,
     /// The number of replicas that are assigned to the disk.
     chunks: u64,
+    /// Those of them that are not in sync.
+    arriving: u64,
     /// The free entries of its chunk table.
     entries: u64,
 }
@@ -110,6 +116,7 @@ impl<'a> PlacementTable<'a> {
                 class: record.class(),
                 bytes: record.bytes.max(1),
                 chunks: 0,
+                arriving: 0,
                 entries: state.entries_left(*uuid),
             })
             .collect();
@@ -119,7 +126,7 @@ impl<'a> PlacementTable<'a> {
         let position = |disk: &Disk| position.get(&disk.0).copied();
         for (disk, load) in &counts.disks {
             if let Some(disk) = position(disk) {
-                disks[disk].chunks = load.replicas;
+                (disks[disk].chunks, disks[disk].arriving) = (load.replicas, load.replicas - load.in_sync);
             }
         }
         let n = disks.len();
@@ -158,6 +165,16 @@ impl<'a> PlacementTable<'a> {
     /// The best disk for which `fits` is true, for a chunk whose other replicas are on the disks at the positions
     /// `chosen`. One with a full chunk table comes last.
     fn best(&self, chosen: &[usize], fits: impl Fn(&Candidate<'a>) -> bool) -> Option<usize> {
+        self.best_for(false, chosen, fits)
+    }
+
+    /// The same, but a repair goes to the disk with the fewest arriving replicas, however full the others are.
+    fn best_for(
+        &self,
+        is_repair: bool,
+        chosen: &[usize],
+        fits: impl Fn(&Candidate<'a>) -> bool,
+    ) -> Option<usize> {
         let n = self.disks.len();
         let usable = |&i: &usize| {
             let disk = &self.disks[i];
@@ -170,7 +187,9 @@ impl<'a> PlacementTable<'a> {
                 .cmp(&(u128::from(db.chunks) * u128::from(da.bytes)));
             let shared = |i: usize| chosen.iter().map(|&c| self.pairs[i * n + c]).sum::<u32>();
             let table = (da.entries == 0).cmp(&(db.entries == 0));
+            let arriving = |disk: &Candidate<'_>| disk.arriving * u64::from(is_repair);
             table
+                .then(arriving(da).cmp(&arriving(db)))
                 .then(fill)
                 .then_with(|| shared(a).cmp(&shared(b)))
                 .then(a.cmp(&b))
@@ -215,6 +234,7 @@ impl<'a> PlacementTable<'a> {
     fn place(&mut self, chosen: &[usize], fresh: usize) {
         let n = self.disks.len();
         self.disks[fresh].chunks += 1;
+        self.disks[fresh].arriving += 1;
         self.disks[fresh].entries = self.disks[fresh].entries.saturating_sub(1);
         for &other in chosen {
             self.pairs[fresh * n + other] += 1;
@@ -379,9 +399,10 @@ impl<'a> Placer<'a> {
         let (mut available, mut placed) = (None, Vec::new());
         for (number, slots) in (0u32..).zip(&volume.chunks) {
             let old = slots.iter().find(|slot| slot.disk == from);
-            if !old.is_some_and(|old| wanted(slots, old)) {
+            let Some(old) = old.filter(|old| wanted(slots, old)) else {
                 continue;
-            }
+            };
+            let is_repair = old.state != ReplicaState::InSync || self.offline.contains(&from);
             let domains_to_avoid = state.domains_to_avoid(volume, slots, from, beside);
             let available = available.get_or_insert_with(|| domains(limits));
             if available.iter().all(|domain| domains_to_avoid.contains(domain)) {
@@ -397,8 +418,8 @@ impl<'a> Placer<'a> {
             };
             // Another class is better than no copy.
             let class = volume.layout.class.as_deref().unwrap_or(state.class_of(from));
-            let best = table.best(&chosen, |disk| disk.class == class && fits(disk));
-            if let Some(disk) = best.or_else(|| table.best(&chosen, fits)) {
+            let best = table.best_for(is_repair, &chosen, |disk| disk.class == class && fits(disk));
+            if let Some(disk) = best.or_else(|| table.best_for(is_repair, &chosen, fits)) {
                 table.place(&chosen, disk);
                 let disk = table.disks[disk].uuid;
                 if let Some(limit) = limits.get_mut(&Disk(disk)) {

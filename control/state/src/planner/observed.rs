@@ -28,6 +28,10 @@ pub struct ObservedState {
     pub online: BTreeSet<Disk>,
     /// Disks that are out of service according to their own node.
     pub missing: BTreeSet<Disk>,
+    /// Those of them that have been so for [`FAILED_AFTER`](super::early::FAILED_AFTER), and are not being opened.
+    pub failed: BTreeSet<Disk>,
+    /// Disks that were failed or lost, and have just come into service again.
+    pub returned: BTreeSet<Disk>,
     /// Disks that have been out of service for so long that their data is placed elsewhere.
     pub lost: BTreeSet<Disk>,
     /// How full the disks are.

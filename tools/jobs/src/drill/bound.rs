@@ -5,21 +5,32 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use unibody_dataplane::ids::CHUNK;
+use unibody_state::planner::forecast::{self, Part};
 
 /// The disks of each chunk.
 pub(super) type Placement = Vec<Vec<String>>;
 
-/// Bytes per second of disks and of the nodes' links. What is missing is no limit: a disk in memory is never busy.
+/// What was measured of the disks and of the nodes' links.
 #[derive(Default)]
 pub(super) struct Rates {
-    pub(super) read: BTreeMap<String, f64>,
-    pub(super) write: BTreeMap<String, f64>,
-    pub(super) link: BTreeMap<String, f64>,
+    pub(super) parts: forecast::Rates,
     pub(super) node_of: BTreeMap<String, String>,
     /// What the certificate calls each disk.
     pub(super) name_of: BTreeMap<String, String>,
     /// Seconds for which each disk was busy during the rebuild. It needs no longer, whatever its rates were before.
     pub(super) busy: BTreeMap<String, f64>,
+}
+
+impl Rates {
+    /// What the certificate calls a part.
+    pub(super) fn name(&self, part: Part<'_>) -> String {
+        match part {
+            Part::Disk(disk) => format!("disk {}", self.name_of.get(disk).map_or(disk, String::as_str)),
+            Part::From(node) => format!("the link from node {node}"),
+            Part::To(node) => format!("the link to node {node}"),
+            Part::Owner(node) => format!("the reactors of node {node}"),
+        }
+    }
 }
 
 /// What a coded volume adds. Each byte of a column is decoded on the owner's node, from k that are read.
@@ -59,7 +70,7 @@ pub(super) fn bound(
     rates: &Rates,
 ) -> Option<Bound> {
     let mut seconds: BTreeMap<String, f64> = BTreeMap::new();
-    let name = |disk: &String| format!("disk {}", rates.name_of.get(disk).unwrap_or(disk));
+    let name = |disk: &String| rates.name(Part::Disk(disk));
     let mut add = |part: String, bytes: f64, rate: Option<&f64>| {
         if let Some(rate) = rate {
             *seconds.entry(part).or_default() += bytes / rate;
@@ -77,14 +88,14 @@ pub(super) fn bound(
             (written * f64::from(coded.reads), Some(&coded.owner))
         });
         for source in sources {
-            add(name(source), read, rates.read.get(source));
-            add(name(target), written, rates.write.get(target));
+            add(name(source), read, rates.parts.read.get(source));
+            add(name(target), written, rates.parts.write.get(target));
             for hop in [(rates.node_of.get(source), via, read), (via, to, written)] {
                 if let (Some(from), Some(to), bytes) = hop
                     && from != to
                 {
-                    add(format!("the link from node {from}"), bytes, rates.link.get(from));
-                    add(format!("the link to node {to}"), bytes, rates.link.get(to));
+                    add(rates.name(Part::From(from)), bytes, rates.parts.link.get(from));
+                    add(rates.name(Part::To(to)), bytes, rates.parts.link.get(to));
                 }
             }
         }
@@ -113,9 +124,12 @@ mod tests {
         let chunks_a_second =
             |a: f64, b: f64| [("a".into(), a * CHUNK as f64), ("b".into(), b * CHUNK as f64)].into();
         let mut rates = Rates {
-            read: chunks_a_second(2.0, 2.0),
-            write: chunks_a_second(1.0, 1.0),
-            link: chunks_a_second(8.0, 0.5),
+            parts: forecast::Rates {
+                read: chunks_a_second(2.0, 2.0),
+                write: chunks_a_second(1.0, 1.0),
+                link: chunks_a_second(8.0, 0.5),
+                owner: None,
+            },
             ..Rates::default()
         };
         let longest =

@@ -9,6 +9,7 @@ use unibody_client::text::size;
 
 use super::Kind;
 use super::bound::Bound;
+use super::forecast::Forecast;
 use super::plan::Plan;
 use super::trips::{self, Trip};
 use crate::load::{Expected, Tally};
@@ -21,7 +22,12 @@ const LATENCY_MAX: f64 = 1.5;
 const SPEED_MIN: f64 = 0.9;
 const CODED_SPEED_MIN: f64 = 0.8;
 /// Shorter rebuilds are mostly their start and their end, seconds.
-const COPYING_MIN: f64 = 5.0;
+pub(super) const COPYING_MIN: f64 = 5.0;
+/// The rows that no drill judges.
+const EXPOSURE: &str = "exposure";
+const FORECAST: &str = "real failure";
+/// The length of the longest bar in the text.
+const BAR: u64 = 30;
 /// Fewer requests prove little, and have no p99.
 pub(super) const REQUESTS_MIN: u64 = 1_000;
 
@@ -180,6 +186,14 @@ pub(super) struct Rebuild {
     pub(super) bound: Option<Bound>,
 }
 
+/// The bytes that a disk has read and written for the rebuild.
+#[derive(Serialize)]
+pub(super) struct DiskShare {
+    pub(super) disk: String,
+    pub(super) read: u64,
+    pub(super) written: u64,
+}
+
 /// One swap of the VMM.
 #[derive(Serialize)]
 pub(super) struct Outage {
@@ -222,6 +236,8 @@ pub struct Certificate {
     pub(super) phases: Vec<Phase>,
     pub(super) hashes: Vec<Hashed>,
     pub(super) rebuild: Option<Rebuild>,
+    pub(super) shares: Vec<DiskShare>,
+    pub(super) forecast: Option<Forecast>,
     pub(super) outages: Vec<Outage>,
     pub(super) moves: Vec<Trip>,
     longest_pause_s: f64,
@@ -410,7 +426,7 @@ impl Certificate {
             ) => {
                 let all = noticed_s + decided_s + copied_s;
                 let text = format!(
-                    "whole after {all:.1} s: noticed in {noticed_s:.1}, begun in {decided_s:.1}, copied in {copied_s:.1}"
+                    "whole after {all:.1} s: noticed in {noticed_s:.1}, begun in {decided_s:.1}, copied in {copied_s:.1}; a real failure waits first"
                 );
                 (self.is_restored.then_some(true), text)
             }
@@ -499,6 +515,10 @@ impl Certificate {
                 "{:.1} GiB-seconds with one copy",
                 self.exposure_byte_seconds / f64::from(1 << 30)
             );
+            let forecast = match &self.forecast {
+                Some(forecast) => forecast.text(&plan.victim),
+                None => "none was made; a real failure may wait for --out-after before its rebuild".into(),
+            };
             found.extend([
                 ("redundancy", true, self.redundancy()),
                 (
@@ -515,7 +535,8 @@ impl Certificate {
                         format!("{pause:.2} s, of {limit} allowed"),
                     ),
                 ),
-                ("exposure", false, (None, exposure)),
+                (EXPOSURE, false, (None, exposure)),
+                (FORECAST, false, (None, forecast)),
             ]);
         }
         let verdict = |is_judged: bool, holds| {
@@ -551,14 +572,23 @@ impl Certificate {
     pub(super) fn summary(&self) -> String {
         let names = |verdict| {
             let rows = self.rows.iter().filter(|row| row.verdict == verdict);
+            let rows = rows.filter(|row| ![EXPOSURE, FORECAST].contains(&row.name));
             rows.map(|row| row.name).collect::<Vec<_>>().join(", ")
         };
         match (self.status(), &self.interrupted) {
-            (0, _) => "Everything holds.".into(),
+            (0, _) => match &*names(Verdict::Reported) {
+                "" => "Everything holds.".into(),
+                others => format!("Everything that was judged holds. Not judged: {others}."),
+            },
             (1, _) => format!("This does not hold: {}.", names(Verdict::Fails)),
             (_, Some(why)) => format!("The drill was interrupted: {why}."),
             (_, None) => format!("This could not be judged: {}.", names(Verdict::NotJudged)),
         }
+    }
+
+    /// The most that a disk has read and written, if any has.
+    pub(super) fn largest_share(&self) -> Option<u64> {
+        (self.shares.iter().map(|share| share.read + share.written).max()).filter(|&most| most > 0)
     }
 
     /// The certificate as text.
@@ -582,6 +612,17 @@ impl Certificate {
                 "{name:10}{}",
                 cells.map(|cell| format!("{cell:>11}")).concat()
             ));
+        }
+        if let Some(most) = self.largest_share() {
+            lines.push(format!(
+                "\n{:30} {:>10} {:>10}  disk",
+                "rebuild", "read (r)", "written (w)"
+            ));
+            lines.extend(self.shares.iter().map(|DiskShare { disk, read, written }| {
+                let [r, all] = [*read, read + written].map(|bytes| (bytes * BAR).div_ceil(most) as usize);
+                let bar = "r".repeat(r) + &"w".repeat(all - r);
+                format!("{bar:30} {:>10} {:>11}  {disk}", size(*read), size(*written))
+            }));
         }
         lines.extend([String::new(), self.summary()]);
         lines.join("\n")

@@ -11,9 +11,11 @@ use unibody_client::layout::{LayoutChange, NewLayout};
 use unibody_client::local_request::{Fault, LocalRequest};
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::Cut;
+use unibody_state::planner::forecast;
 
 use super::bound::{Coded, Placement, Rates, bound};
-use super::certificate::Rebuild;
+use super::certificate::{DiskShare, Rebuild};
+use super::forecast::Forecast;
 use super::session::Session;
 use super::{Kind, Machines};
 use crate::load::Load;
@@ -36,6 +38,30 @@ fn busy(before: &ClusterStatus, after: &ClusterStatus) -> BTreeMap<String, f64> 
         (us > 0).then(|| (uuid.clone(), us as f64 / 1e6))
     };
     after.disks.iter().filter_map(seconds).collect()
+}
+
+/// What each disk has read and written for background work between two moments.
+fn shares(before: &ClusterStatus, after: &ClusterStatus, rates: &Rates) -> Vec<DiskShare> {
+    let share = |disk: &DiskSummary| {
+        let earlier = before
+            .disks
+            .iter()
+            .find(|other| other.disk.uuid == disk.disk.uuid);
+        let [read, written] = ["bytes_fetched", "bytes_installed"].map(|name| {
+            let count = |disk: &DiskSummary| disk.disk.counters.get(name).unwrap_or(0);
+            // A disk that was opened again counts from zero.
+            count(disk)
+                .checked_sub(earlier.map_or(0, count))
+                .unwrap_or(count(disk))
+        });
+        let disk = rates
+            .name_of
+            .get(&disk.disk.uuid)
+            .unwrap_or(&disk.disk.uuid)
+            .clone();
+        DiskShare { disk, read, written }
+    };
+    after.disks.iter().map(share).collect()
 }
 
 /// The rate of each disk that has moved its replicas of the volume between two moments, by the time for which it was busy.
@@ -134,9 +160,12 @@ fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
         disks.map(|disk| (disk.disk.uuid.clone(), text(disk))).collect()
     };
     let rates = Rates {
-        write: disk_rates(&placement, &empty, &filled),
-        read: disk_rates(&placement, &filled, &hashed),
-        link: link_rates(session, &hashed)?,
+        parts: forecast::Rates {
+            write: disk_rates(&placement, &empty, &filled),
+            read: disk_rates(&placement, &filled, &hashed),
+            link: link_rates(session, &hashed)?,
+            owner: None,
+        },
         node_of: by_disk(|disk| disk.node.clone()),
         name_of: by_disk(|disk| format!("{} of node {}", disk.disk.name, disk.node)),
         busy: BTreeMap::new(),
@@ -184,6 +213,9 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         };
         session.client.command(Some(&session.plan.victim_node), &cached)?;
     }
+    // Nodes of older versions cannot tell.
+    let real = session.client.drill_forecast(&session.name, &disks).ok();
+    let healthy = session.client.status()?;
     session.start_load()?;
     session.mark(format!("the load runs at {} requests a second", session.rate));
     session.enter(Some("before"));
@@ -280,8 +312,9 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     session.wait("the return of redundancy", |session| Ok(is_whole(session)))?;
     let whole = session.mark("redundancy is whole");
     session.enter(None);
+    let rebuilt = session.client.status()?;
     if let Some(resting) = resting {
-        rates.busy = busy(&resting, &session.client.status()?);
+        rates.busy = busy(&resting, &rebuilt);
     }
     session.set_rate(session.rate);
     let ((moved, built), bytes) = (
@@ -295,13 +328,16 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         owner: session.plan.here.clone(),
         bytes,
     });
-    session.certificate.rebuild = Some(Rebuild {
+    let rebuild = Rebuild {
         noticed_s: noticed - began,
         decided_s: copying - noticed - asking_s,
         copied_s: whole - copying,
         bytes,
         bound: bound(&chunks, &moved, coded.as_ref(), &rates),
-    });
+    };
+    session.certificate.forecast = real.map(|real| Forecast::new(&real, &session.plan, &rebuild, &rates));
+    session.certificate.shares = shares(&healthy, &rebuilt, &rates);
+    session.certificate.rebuild = Some(rebuild);
 
     if back.is_none() {
         restore(session)?;

@@ -4,11 +4,12 @@
 //! * `plan`: chooses what fails, and refuses a drill that cannot be done; `session`: the drill's record in the cluster, and the
 //!   measurements over time
 //! * `failure`: the drills of a disk, a node, the network and the power; `swap`: that of the VMM; `moves`, `trips`: that of a move
-//! * `bound`: the least time that a rebuild can take; `certificate`: the verdict; `page`: the same as HTML
+//! * `bound`: the least time that a rebuild can take; `forecast`: that of a real failure; `certificate`: the verdict; `page`: the same as HTML
 
 mod bound;
 mod certificate;
 mod failure;
+mod forecast;
 mod moves;
 mod page;
 mod plan;

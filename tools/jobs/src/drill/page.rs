@@ -1,12 +1,15 @@
 //! A certificate as one HTML page. The curves are plain SVG; the page has no script and loads nothing.
 
-use super::certificate::{Certificate, Phase, Point, Verdict};
+use unibody_client::text::size;
+
+use super::certificate::{Certificate, DiskShare, Phase, Point, Verdict};
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:60em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
     h1{font-size:1.4em;overflow-wrap:anywhere}h2{font-size:1.1em;margin:1.6em 0 .3em}table{border-collapse:collapse}\
     td,th{padding:.25em 1.2em .25em 0;border-bottom:1px solid #ddd;text-align:left;vertical-align:top}\
     .numbers :is(td,th)+*{text-align:right}th{white-space:nowrap}td,li{overflow-wrap:anywhere}td[class]{white-space:nowrap}.Reported,small{color:#666}small{font-size:1em}\
     .Holds{color:#14692e}.Fails{color:#b3261e;font-weight:bold}.NotJudged{color:#8a5a00}\
+    .bar{width:24em}.bar i{float:left;height:1.4em}\
     svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.5}line{stroke:#ddd}line.step{stroke:#999;stroke-dasharray:3 3}";
 /// The plot within a chart: left, top, width, height.
 const PLOT: (f64, f64, f64, f64) = (70.0, 22.0, 820.0, 160.0);
@@ -148,6 +151,33 @@ fn chart(certificate: &Certificate, title: &str, curves: &[Curve], is_logarithmi
     )
 }
 
+/// One bar for each disk: what it has read for the rebuild, and what it has written.
+fn bars(certificate: &Certificate) -> String {
+    let Some(most) = certificate.largest_share() else {
+        return String::new();
+    };
+    let bar = |share: &DiskShare| {
+        let parts = [share.read, share.written]
+            .into_iter()
+            .zip(COLOURS)
+            .map(|(bytes, colour)| {
+                let width = bytes as f64 * 100.0 / most as f64;
+                format!(r#"<i style="width:{width:.1}%;background:{colour}"></i>"#)
+            });
+        let (disk, read, written) = (escape(&share.disk), size(share.read), size(share.written));
+        format!(
+            r#"<tr><td>{disk}<td class="bar">{}<td class>{read}<td class>{written}"#,
+            String::from_iter(parts)
+        )
+    };
+    format!(
+        r#"<h2>The rebuild on each disk</h2><table class="numbers"><tr><th>disk<th><th style="color:{}">read<th style="color:{}">written{}</table>"#,
+        COLOURS[0],
+        COLOURS[1],
+        String::from_iter(certificate.shares.iter().map(bar))
+    )
+}
+
 /// A certificate as an HTML page.
 pub fn render(certificate: &Certificate) -> String {
     const MIB: f64 = (1 << 20) as f64;
@@ -208,13 +238,14 @@ pub fn render(certificate: &Certificate) -> String {
     format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>{title}</title><style>{STYLE}</style>\n<h1>{title}</h1><p class=\"{verdict:?}\"><b>{summary}</b>\n<p>Unibody {}, {}. {} requests a second, {}.\n\
-         <table>{rows}</table>\n<h2>The load in each phase</h2><table class=\"numbers\"><tr><th>{}{phases}</table>\n\
+         <table>{rows}</table>\n{}\n<h2>The load in each phase</h2><table class=\"numbers\"><tr><th>{}{phases}</table>\n\
          <p><small>Latency counts from when a request was due. The numbers above the curves are the steps below.</small>\n{}\n\
          <h2>Steps</h2><ol>{steps}</ol>\n<h2>Disks</h2><ul>{disks}</ul></html>\n",
         certificate.version,
         certificate.date.replacen('T', " ", 1),
         load.rate,
         escape(&load.description),
+        bars(certificate),
         Phase::HEADINGS.join("<th>"),
         charts.join("\n"),
     )

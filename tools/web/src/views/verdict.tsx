@@ -6,6 +6,7 @@ import { bytes, capital, count, duration, MIB, sum } from '../format';
 import { allVolumes, conditions, disks, isOld, live, nodes, problems } from '../state';
 import { Icon } from '../ui/icon';
 import type { Tone } from '../ui/marks';
+import { readable } from './readable';
 
 const PRECAUTIONS: Record<string, string> = {
   backups: 'scheduled backups',
@@ -42,6 +43,12 @@ function judge(): [Tone, string] {
   if (!live.value?.status.confirmed) return ['bad', 'No majority of the nodes answers'];
   if (unreadable) return ['bad', `Data of ${count(unreadable, 'volume')} cannot be read`];
   if (worst?.severity === 'critical') return ['bad', capital(worst.title)];
+  const rebuild = live.value.status.rebuild;
+  if (rebuild?.bytes)
+    return [
+      'busy',
+      `Rebuilding: ${bytes(rebuild.bytes)} to go${rebuild.seconds ? `, about ${duration(rebuild.seconds)} left` : ''}`,
+    ];
   if (healing)
     return [
       'busy',
@@ -63,6 +70,7 @@ export function Verdict() {
   const [tone, sentence] = judge();
   const alive = nodes.value.filter((node) => node.alive).length;
   const online = disks.value.filter((disk) => disk.state === 'online').length;
+  const { rebuild, double_failure } = live.value?.status ?? {};
   return (
     <section class={`verdict ${tone}`}>
       <Icon name={tone} />
@@ -72,8 +80,12 @@ export function Verdict() {
           {alive} of {count(nodes.value.length, 'node')} and {online} of {count(disks.value.length, 'disk')}{' '}
           {isOld.value ? 'were' : 'are'} in service.
           {!!live.value?.status.balance?.moving && ' Data is being rebalanced.'}
+          {rebuild?.limited_by && ` The rebuild is limited by ${rebuild.limited_by}.`}
           {tone === 'good' && ' Nothing needs attention.'}
         </p>
+        {[...(rebuild?.waits ?? []), ...(double_failure ? [double_failure] : [])].map((text) => (
+          <p key={text}>{capital(readable(text))}.</p>
+        ))}
       </div>
     </section>
   );

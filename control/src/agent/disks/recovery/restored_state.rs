@@ -553,7 +553,8 @@ mod tests {
             true,
         )
         .unwrap();
-        (disk.phase, disk.uuid, disk.up) = (Phase::Online, Some(opened.uuid), Some(opened.up(index)));
+        disk.enter_service(std::time::Instant::now());
+        (disk.uuid, disk.up) = (Some(opened.uuid), Some(opened.up(index)));
         let mut state = state_with([opened.uuid]);
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         state.apply(&Command::small_volume(opened.uuid)).unwrap();

@@ -1,5 +1,6 @@
 //! The status of the whole cluster: the control state, combined with the reports of the nodes.
 
+mod rebuild;
 mod standbys;
 mod warnings;
 
@@ -43,6 +44,8 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
     let mut status = ClusterStatus {
         warnings: warnings::all(state, &raft, &disks),
         unprotected,
+        rebuild: rebuild::status(state, &reported, &disks),
+        double_failure: rebuild::double_failure(state),
         node: name_of(state, handle.me),
         leader: raft.leader.map(|leader| name_of(state, leader)),
         confirmed,

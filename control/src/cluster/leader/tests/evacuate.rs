@@ -2,6 +2,8 @@
 
 #[path = "evacuate_dead.rs"]
 mod dead;
+#[path = "evacuate_early.rs"]
+mod early;
 
 use std::collections::{BTreeMap, BTreeSet};
 

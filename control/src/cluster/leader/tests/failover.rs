@@ -58,7 +58,7 @@ pub(in crate::cluster) fn commands(actions: Vec<Action>) -> impl Iterator<Item =
 }
 
 /// Applies the planned actions until there are none.
-pub(in crate::cluster) fn until_done(state: &mut State, plan: impl Fn(&State) -> Vec<Action>) {
+pub(in crate::cluster) fn until_done(state: &mut State, mut plan: impl FnMut(&State) -> Vec<Action>) {
     for _ in 0..50 {
         let actions = plan(state);
         if actions.is_empty() {

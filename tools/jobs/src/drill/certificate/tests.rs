@@ -74,8 +74,8 @@ fn good() -> (Certificate, Plan, Expected) {
 fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
     type Change = fn(&mut Certificate, &mut Plan, &mut Expected);
     let cases: [(Change, u8, &str); 15] = [
-        (|_, _, _| {}, 0, "Everything holds"),
-        (|_, plan, _| plan.is_idle = true, 0, "Everything holds"),
+        (|_, _, _| {}, 0, "holds. Not judged: speed."),
+        (|_, plan, _| plan.is_idle = true, 0, "holds. Not judged: latency."),
         (
             |_, _, expected| expected.first_wrong = Some("a block".into()),
             1,
@@ -106,7 +106,7 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
         (
             |found, plan, _| (found.phases[1].requests.p99_us, plan.judges_times) = (150.0, false),
             0,
-            "Everything holds",
+            "holds. Not judged: speed, latency, longest pause.",
         ),
         (
             |_, _, expected| expected.longest_pause = Duration::from_secs(10),
@@ -149,11 +149,67 @@ fn names_stay_text_in_the_page() {
         at: 1.0,
         what: name.into(),
     });
+    certificate.shares = vec![DiskShare {
+        disk: name.into(),
+        read: 1,
+        written: 3,
+    }];
     certificate.curve = vec![Point::new(2.0, &Tally::default(), Duration::from_secs(1), 0, 0)];
     certificate.judge(&plan, &expected);
+    assert!(
+        certificate
+            .text()
+            .contains(&format!("{}{} ", "r".repeat(8), "w".repeat(22)))
+    );
     let page = crate::drill::page::render(&certificate);
     assert!(
         page.contains("&lt;script&gt;&quot;&amp;") && !page.contains("<script") && !page.contains("NaN"),
         "{page}"
+    );
+}
+
+#[test]
+fn the_forecast_has_the_wait_and_the_pace_that_the_drill_has_shown() {
+    use unibody_client::drills::DrillForecast;
+    use unibody_state::planner::forecast::{self, Traffic};
+
+    let tib = |name: &str, tib: u64| std::collections::BTreeMap::from([(name.to_owned(), tib << 40)]);
+    let mut real = DrillForecast {
+        wait_seconds: 50,
+        out_after_seconds: 1_800,
+        traffic: Traffic {
+            written: tib("a", 1),
+            owned: tib("n1", 1),
+            ..Traffic::default()
+        },
+    };
+    let rates = crate::drill::bound::Rates {
+        parts: forecast::Rates {
+            write: [("a".into(), f64::from(1 << 30))].into(),
+            ..Default::default()
+        },
+        ..Default::default()
+    };
+    let text = |real: &DrillForecast, copied_s, is_idle| {
+        let (certificate, plan, _) = good();
+        let rebuild = Rebuild {
+            copied_s,
+            ..certificate.rebuild.unwrap()
+        };
+        Forecast::new(real, &Plan { is_idle, ..plan }, &rebuild, &rates).text("it")
+    };
+    assert_eq!(
+        text(&real, 10.0, true),
+        "it holds 1 TiB; after a wait of 50 s (30 min if its node is down) it is rebuilt in about 19 min without busy guests, limited by disk a"
+    );
+    assert!(
+        text(&real, 18.0, true).ends_with("5.1 h without busy guests, limited by the reactors of node n1")
+    );
+    assert!(text(&real, 90.0, false).ends_with("12 h beside this load, limited by the latency of guests"));
+    (real.wait_seconds, real.traffic.stranded) = (1_800, 1 << 40);
+    let text = text(&real, 10.0, true);
+    assert!(
+        text.starts_with("it holds 2 TiB; after a wait of 30 min (--out-after) it")
+            && text.contains("; 1 TiB of it has no")
     );
 }
