@@ -241,6 +241,8 @@ impl Simulator {
             );
             let base = if Bug::FORMAT_3.contains(&bug) || Bug::CODING.contains(&bug) {
                 UPGRADED
+            } else if Bug::SUMMARY.contains(&bug) {
+                2 * UPGRADED
             } else {
                 0
             };

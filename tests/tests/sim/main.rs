@@ -1,5 +1,6 @@
 //! Runs the simulators and the models. `docs/developing/simulators.md` says how to run other seeds.
 
+mod cables;
 mod cluster;
 mod cluster_clones;
 mod cluster_coded;
@@ -22,5 +23,7 @@ mod node_planted;
 mod node_rescued;
 mod node_restored;
 mod node_snapshots;
+mod rebuilds;
 mod salvage;
+mod summary_model;
 mod upkeep;

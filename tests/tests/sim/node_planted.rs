@@ -94,5 +94,5 @@ fn the_exhaustive_mode_finds_bugs() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    NODE.finds(FOUND, &[Bug::MIRROR, Bug::STORE, Bug::FORMAT_3]);
+    NODE.finds(FOUND, &[Bug::MIRROR, Bug::STORE, Bug::FORMAT_3, Bug::SUMMARY]);
 }

@@ -30,6 +30,8 @@ const RENEW: u64 = 1_500_000;
 const PROPOSAL_TIMEOUT: u64 = 1_500_000;
 /// The disks of a destroyed node are declared lost after this time, microseconds.
 const LOST_AFTER: u64 = 4_000_000;
+/// A disk of a node that answers is rebuilt after this time out of service.
+const FAILED_AFTER: u64 = 500_000;
 
 /// Who needs the outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +84,8 @@ pub(super) struct Consensus {
     pub(super) proposals: BTreeMap<u64, PendingProposal>,
     /// The index of the log and the observed state for which the leader's last plan was empty. Plans depend on nothing else.
     idle: Option<(usize, ObservedState)>,
+    /// Since when disks have been missing, until their return has been dealt with.
+    missing_since: BTreeMap<Disk, u64>,
     /// There is no quorum before this time.
     pub(super) stalled_until: u64,
 }
@@ -533,6 +537,21 @@ impl Cluster {
         let told = |drive: &&Drive| self.can_talk(leader, drive.node);
         let older = self.drives.iter().filter(told).filter_map(|drive| drive.older);
         observed.older = older.collect();
+        let missing = self
+            .drives
+            .iter()
+            .filter(told)
+            .filter(|drive| drive.store.is_none() && drive.older.is_none());
+        observed.missing = missing.map(|drive| Disk(drive.uuid)).collect();
+        for &disk in &observed.missing {
+            if self.now - *self.raft.missing_since.entry(disk).or_insert(self.now) > FAILED_AFTER {
+                observed.failed.insert(disk);
+            }
+        }
+        let were_missing = self.raft.missing_since.keys().copied();
+        observed.returned = were_missing
+            .filter(|disk| observed.online.contains(disk))
+            .collect();
         let (state, applied) = (&self.sites[leader].state, self.sites[leader].applied);
         if matches!(&self.raft.idle, Some(idle) if idle.0 == applied && idle.1 == observed) {
             return;
@@ -541,6 +560,9 @@ impl Cluster {
         // Disks are not forgotten here: the simulator still looks up their records.
         commands.retain(|command| !matches!(command, Command::ForgetDisk { .. }));
         if commands.is_empty() {
+            self.raft
+                .missing_since
+                .retain(|disk, _| !observed.returned.contains(disk));
             // After a drain has ended, the disks are in use again, and chunks may have one replica too many.
             let is_ready =
                 |slot: &Replica| slot.state == ReplicaState::InSync && observed.online.contains(&slot.disk);

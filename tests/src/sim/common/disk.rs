@@ -214,6 +214,11 @@ impl VirtualDisk {
         self.log.contains(&(block * BLOCK as u64))
     }
 
+    /// Whether a block is one of a slot.
+    pub(crate) fn is_data(&self, block: u64) -> bool {
+        block * BLOCK as u64 >= self.records.end && !self.is_in_log(block)
+    }
+
     /// Where an I/O writes, if it does.
     pub(crate) fn area(&self, io: &Io, has_log: bool) -> Option<Area> {
         let Io::Write { offset, .. } = io else { return None };

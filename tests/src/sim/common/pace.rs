@@ -96,6 +96,7 @@ impl Grant {
 
     fn allow(self, mirror: &mut Mirror, out: &mut Vec<Effect>) {
         if let Some(tasks) = self.allowed {
+            mirror.copy_gently(self.tasks < TASKS / 2);
             let has_no_deadline = mirror.backlog() == Some(Backlog::UrgentSweep);
             let (tasks, bytes) = (tasks.max(has_no_deadline.into()), u64::MAX);
             mirror.allow(Allowance { tasks, bytes }, out);

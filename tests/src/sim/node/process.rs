@@ -66,6 +66,7 @@ impl World {
             cold_ms: self.profile.cold_ms,
             ripen_ms: self.profile.cold_ms,
             away_ms: 30_000,
+            old_copy_ms: 30_000,
             stamps: self.profile.is_stamped(),
             keep_zeros_ms: self.profile.keep_zeros_ms,
             ..Limits::default()

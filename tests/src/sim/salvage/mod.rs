@@ -6,6 +6,7 @@
 //! * No block fails that an untouched old copy or a stripe has. A snapshot that is not doubtful is exact.
 //! * Healing changes nothing of that, and ends with full redundancy.
 
+pub mod cables;
 pub mod older;
 mod rig;
 

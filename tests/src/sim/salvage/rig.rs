@@ -20,6 +20,8 @@ const DISK_BYTES: u64 = 256 << 20;
 const TICK_MS: u64 = 100;
 /// Nothing takes longer.
 const PATIENCE_MS: u64 = 300_000;
+/// For how long owners wait for an old copy or column, if they do.
+pub(super) const OUT_AFTER_MS: u64 = 240_000;
 
 pub(super) fn uuid(drive: usize) -> DiskUuid {
     DiskUuid(drive as u128 + 1)
@@ -49,6 +51,10 @@ pub(super) struct Rig {
     /// The disks that the planner takes for lost, and those that it may not use yet.
     pub(super) lost: BTreeSet<Disk>,
     pub(super) hidden: BTreeSet<Disk>,
+    /// The disks that it rebuilds early, and those of them that have returned.
+    pub(super) failed: BTreeSet<Disk>,
+    returned: BTreeSet<Disk>,
+    pub(super) waits_for_old_copies: bool,
     pub(super) buffer: Buffer,
     pub(super) now: u64,
     pace: Pace,
@@ -70,6 +76,9 @@ impl Rig {
             trace,
             lost: BTreeSet::new(),
             hidden: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            returned: BTreeSet::new(),
+            waits_for_old_copies: false,
             buffer: Buffer::new(BLOCKS_PER_EXTENT),
             now: 0,
             drives: Vec::new(),
@@ -122,6 +131,7 @@ impl Rig {
 
     pub(super) fn open(&mut self, n: usize) {
         note!(self, "disk {} is opened", n + 1);
+        self.returned.extend(self.failed.take(&Disk(uuid(n))));
         let (boot, drive) = (BootId(self.random.name()), &mut self.drives[n]);
         let options = OpenOptions {
             boot,
@@ -158,6 +168,35 @@ impl Rig {
     /// Replaces a disk that is away by an image from before its first use.
     pub(super) fn empty(&mut self, n: usize) {
         self.drives[n].disk = blank(n);
+    }
+
+    /// Damages a block with this content on a disk in service. Returns whether there is one.
+    pub(super) fn spoil(&mut self, content: u64) -> bool {
+        let bytes = content.to_le_bytes().repeat(BLOCK / 8);
+        let mut places = Vec::new();
+        for (n, drive) in self
+            .drives
+            .iter()
+            .enumerate()
+            .filter(|(_, drive)| drive.store.is_some())
+        {
+            let blocks = drive
+                .disk
+                .used()
+                .into_iter()
+                .filter(|&block| drive.disk.is_data(block));
+            places.extend(
+                blocks
+                    .filter(|block| drive.disk.peek(block * BLOCK as u64) == bytes)
+                    .map(|block| (n, block)),
+            );
+        }
+        if !places.is_empty() {
+            let (n, block) = self.random.pick(&places);
+            let fault = self.drives[n].disk.decay(block, true, &mut self.random);
+            note!(self, "disk {}, block {block} with {content}: {fault}", n + 1);
+        }
+        !places.is_empty()
     }
 
     pub(super) fn image(&self, n: usize) -> Image {
@@ -211,13 +250,16 @@ impl Rig {
                     node: NodeId::LOCAL,
                     generation,
                 });
-                let limits = Limits {
+                let mut limits = Limits {
                     cold_ms: 200,
                     ripen_ms: 200,
                     deadline_ms: self.pace.deadline_ms(),
                     compare_ms: 6 * 3_600_000,
                     ..Limits::default()
                 };
+                if self.waits_for_old_copies {
+                    (limits.old_copy_ms, limits.away_ms) = (OUT_AFTER_MS, OUT_AFTER_MS);
+                }
                 let (mut mirror, mut out) = (
                     Mirror::new(self.state.volumes[&name].to_config(), limits),
                     Vec::new(),
@@ -269,11 +311,16 @@ impl Rig {
         let observed = ObservedState {
             online: online.collect(),
             lost: self.lost.clone(),
+            missing: self.failed.clone(),
+            failed: self.failed.clone(),
+            returned: self.returned.clone(),
             ..ObservedState::default()
         };
-        evacuate::plan(&self.state, &observed)
-            .into_iter()
-            .for_each(|command| _ = self.apply(&command));
+        let commands = evacuate::plan(&self.state, &observed);
+        if commands.is_empty() {
+            self.returned.clear();
+        }
+        commands.iter().for_each(|command| _ = self.apply(command));
         self.reconcile();
         for Drive { store, out, .. } in &mut self.drives {
             let Some(store) = store else { continue };

@@ -1,14 +1,15 @@
 //! One guest on each node. It reads and writes single blocks at random times, whether or not its last request has ended.
 
-use unibody_dataplane::ids::{BLOCK, CHUNK, EXTENT};
+use unibody_dataplane::ids::BLOCK;
 use unibody_dataplane::mirror::OpKind;
 
 use super::Rig;
+use super::volumes::UNIT;
 use super::world::Event;
 
-/// The chunks of a guest's volume, and the blocks that it uses in each.
+/// The chunks of a guest's volume, and the bytes that it uses of each.
 const CHUNKS: u32 = 32;
-const PLACES: u64 = 256;
+const USED: u64 = 4 << 20;
 const READ_PERCENT: u64 = 70;
 
 /// How much the guests do.
@@ -31,16 +32,17 @@ pub(super) struct Running {
     pub(super) latencies: Vec<u64>,
 }
 
-fn places() -> impl Iterator<Item = u64> + Clone {
-    (0..PLACES).map(|place| place * (CHUNK / PLACES) / EXTENT as u64 * EXTENT as u64)
-}
-
 impl Rig {
     /// Creates the volumes of the guests.
     pub(super) fn add_guests(&mut self) {
         for _ in 0..self.hardware.nodes {
             let volume = self.create(CHUNKS);
-            self.write(volume, &self.chunks(volume, None), places(), BLOCK as u64);
+            self.write(
+                volume,
+                &self.chunks(volume, None),
+                (0..USED).step_by(UNIT as usize),
+                UNIT,
+            );
             self.guests.volumes.push(volume);
         }
     }
@@ -56,8 +58,8 @@ impl Rig {
 
     pub(super) fn guest_asks(&mut self, guest: usize) {
         let volume = self.guests.volumes[guest];
-        let (chunk, place) = (self.random.below(CHUNKS.into()), self.random.below(PLACES));
-        let place = places().nth(place as usize).expect("there are so many");
+        let chunk = self.random.below(CHUNKS.into());
+        let place = self.random.below(USED / BLOCK as u64) * BLOCK as u64;
         let address = (self.volumes[volume].mirror.config().geometry).address(chunk as u32, place);
         let kind = match self.random.below(100) < READ_PERCENT {
             true => OpKind::Read,

@@ -9,6 +9,8 @@ use unibody_state::{Disk, State};
 
 use super::{Rig, uuid};
 
+const SAMPLE_US: u64 = 250_000;
+
 /// Counts since the start of the rig.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Totals {
@@ -91,7 +93,7 @@ impl Rig {
         meanwhile(self);
         let busy = self.busy();
         let mut outcome = self.heal(seconds, |rig| {
-            rig.observed.lost.insert(Disk(uuid(drive)));
+            rig.observed.failed.insert(Disk(uuid(drive)));
             rig.lead();
         });
         let traffic = self.traffic_since(&before, Disk(uuid(drive)), &stored);
@@ -124,24 +126,21 @@ impl Rig {
         let arriving = self.state.volumes.counts().disks.clone().into_values();
         let arriving: Vec<_> =
             (arriving.map(|load| load.replicas - load.in_sync + load.columns_arriving)).collect();
-        let (mut reads, mut sources) = (vec![0; self.drives.len()], Vec::new());
-        for step in 1..=seconds * 200 {
+        let reads = |rig: &Rig| Vec::from_iter(rig.drives.iter().map(|drive| drive.device.counts.reads));
+        let (mut sampled, mut sources) = ((began, reads(self)), Vec::new());
+        while !self.is_healed() && self.now < began + seconds * 1_000_000 {
             self.pass(5);
-            if step % 50 == 0 {
-                let drives = self
-                    .drives
-                    .iter()
-                    .map(|drive| drive.device.counts.reads)
-                    .zip(&mut reads);
-                sources.push(drives.filter(|(now, before)| *now > **before).count());
-                reads = self
-                    .drives
-                    .iter()
-                    .map(|drive| drive.device.counts.reads)
-                    .collect();
-            }
-            if self.is_healed() {
-                break;
+            if self.now >= sampled.0 + SAMPLE_US {
+                let next = (sampled.0 + SAMPLE_US, reads(self));
+                let (_, before) = std::mem::replace(&mut sampled, next);
+                sources.push(
+                    sampled
+                        .1
+                        .iter()
+                        .zip(before)
+                        .filter(|(now, before)| *now > before)
+                        .count(),
+                );
             }
         }
         sources.sort_unstable();

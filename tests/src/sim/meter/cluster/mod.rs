@@ -234,7 +234,7 @@ impl Rig {
         let disk = Disk(uuid(drive));
         self.observed.online.insert(disk);
         self.observed.missing.remove(&disk);
-        self.observed.lost.remove(&disk);
+        self.observed.failed.remove(&disk);
         for volume in 0..self.volumes.len() {
             self.volumes[volume].connected = 0;
             self.connect(volume);

@@ -9,7 +9,7 @@ use super::{Guests, Hardware, Outcome, Rig};
 
 /// The drive that fails. It is not on the node of the first volume.
 const VICTIM: usize = 1;
-/// Busy guests run for so long before the failure, and for so long at most beside the rebuild, seconds.
+/// Guests run for so long at most before the failure, and busy ones for as long beside the rebuild, seconds.
 const BUSY_S: u64 = 100;
 
 /// The volumes.
@@ -43,8 +43,8 @@ pub struct Figures {
     pub outcome: Outcome,
     /// The forecast of its seconds, if there are no guests.
     pub forecast: Option<f64>,
-    /// The p99 of the guests' requests beside the rebuild, divided by that before the failure.
-    pub p99: f64,
+    /// The p99 of the guests' requests before the failure, and beside the rebuild, microseconds.
+    pub p99: (u64, u64),
 }
 
 impl Scene {
@@ -83,7 +83,11 @@ impl Scene {
                 rig.pass(10_000);
                 forecast = Some(rig.forecast(VICTIM, &rates));
             }
-            Guests::Idle => rig.start_guests(1),
+            Guests::Idle => {
+                rig.start_guests(1);
+                rig.take_p99();
+                rig.pass(1_000 * BUSY_S);
+            }
             Guests::Busy(rate) => {
                 rig.start_guests(rate);
                 // A volume needs so many requests of each kind to learn their usual latency.
@@ -98,7 +102,7 @@ impl Scene {
         Figures {
             outcome,
             forecast,
-            p99: rig.take_p99() as f64 / before as f64,
+            p99: (before, rig.take_p99()),
         }
     }
 }

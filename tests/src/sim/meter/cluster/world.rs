@@ -73,9 +73,12 @@ impl Message {
             Message::Request(.., header, request) => {
                 encode_request(header, request, &mut [0; META_MAX]).map(|(head, ..)| head.body)
             }
-            // The devices have no bad blocks, and a read within an extent has at most 16 checksums.
-            Message::Reply(.., Reply::Read { crcs, .. }) => {
-                Some(crcs.iter().filter(|&&crc| crc != 0).count() as u32 * (BLOCK as u32 + 4))
+            // The devices have no bad blocks, and each block that was read has a checksum.
+            Message::Reply(.., Reply::Read { crcs, holes, .. }) => {
+                let present = (0..)
+                    .zip(crcs)
+                    .filter(|&(b, &crc)| crc != 0 && holes >> b & 1 == 0);
+                Some(present.count() as u32 * (BLOCK as u32 + 4))
             }
             Message::Reply(.., reply) => encode_reply(reply, None, 0, &mut Vec::new()).map(|head| head.body),
         };

@@ -1,0 +1,170 @@
+//! The simulator of pulled cables beside bad sectors.
+//!
+//! A disk is away for longer than an owner tries an unreadable block, and its rebuild begins. Meanwhile another disk has a bad sector,
+//! and the guest works on other extents. What must hold:
+//! * If the disk returns before it counts as lost, no block is lost.
+//! * If it never returns, the volume heals all the same. Only blocks with a bad sector, or with one in their stripe, may fail.
+//! * The same holds if any other disk fails afterwards.
+
+use unibody_dataplane::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK};
+use unibody_dataplane::mirror::OpKind;
+use unibody_state::{Command, Disk, Keep, Purpose, Scheme};
+
+use super::rig::{OUT_AFTER_MS, Rig, uuid};
+use super::{CHUNKS, DISKS, NAME, Story, first_blocks};
+use crate::sim::common::coded;
+use crate::sim::common::run::{Run, guarded, note};
+
+impl Story {
+    fn is_whole(rig: &mut Rig) -> bool {
+        let counts = rig.state.volumes.counts();
+        counts.unhealthy.is_empty() && counts.disks.values().all(|load| load.columns_arriving == 0)
+    }
+
+    /// Reads everything. Only the blocks in `bad` may fail.
+    fn check_all(&mut self, bad: &[u64]) {
+        for (block, contents) in self.views[NAME].clone() {
+            match self.rig.request(NAME, OpKind::Read, block, 1) {
+                Ok(()) => {
+                    let content = contents.last().expect("it was written").to_le_bytes();
+                    assert!(
+                        self.rig.buffer.bytes(0, 1) == content.repeat(BLOCK / 8),
+                        "block {block} is wrong"
+                    );
+                }
+                Err(_) if bad.contains(&block) => self.rig.count("block lost"),
+                Err(error) => panic!("block {block} is lost: {error:?}"),
+            }
+        }
+    }
+
+    /// Pulls a cable. Adds the blocks that depend on the bad sector to `bad`. Returns whether the disk has returned.
+    fn pull_cable(&mut self, is_last: bool, bad: &mut Vec<u64>) -> bool {
+        let holders = Vec::from_iter((0..DISKS).filter(|&n| self.rig.state.has_replicas(uuid(n))));
+        let (away, firsts) = (self.rig.random.pick(&holders), Vec::from_iter(first_blocks()));
+        let extent = self.rig.random.pick(&firsts);
+        // The first bad sector may still be there. A second one for the same block would be a loss without any cable.
+        let block = extent + 2 * self.rig.random.below(BLOCKS_PER_EXTENT as u64 / 2) + u64::from(is_last);
+        bad.push(block);
+        bad.extend(self.is_coded.then_some(block ^ BLOCKS_PER_EXTENT as u64));
+        self.rig.close(away);
+        let content = *self.views[NAME][&block].last().expect("it was written");
+        if self.rig.spoil(content) {
+            self.rig.count("bad sector");
+        }
+        self.rig.failed.insert(Disk(uuid(away)));
+        // The last request may wait for two minutes.
+        let (end, last) = (
+            self.rig.now + self.rig.random.pick(&[300, 5_000, 30_000, 80_000]),
+            self.rig.now + OUT_AFTER_MS - 10_000,
+        );
+        while self.rig.now < end {
+            // A stale copy proves a block only while its extent, or its stripe, has not changed.
+            let other = self.rig.random.pick(&firsts);
+            let is_apart =
+                |first: u64| first % (CHUNK / BLOCK as u64) / 256 != extent % (CHUNK / BLOCK as u64) / 256;
+            match self.rig.random.below(6) {
+                0 | 1 if is_apart(other) => self.write(OpKind::Write, other, BLOCKS_PER_EXTENT),
+                2 => _ = self.rig.request(NAME, OpKind::Read, block, 1),
+                3 => self.rig.replace_owners(),
+                _ => {}
+            }
+            let ms = self
+                .rig
+                .random
+                .range(100, 30_000)
+                .min(end.saturating_sub(self.rig.now));
+            self.rig.pass(ms);
+        }
+        if self.rig.random.one_in(4) {
+            self.rig.until("it is nearly lost", |rig| rig.now >= last);
+        }
+        if !Story::is_whole(&mut self.rig) {
+            self.rig.count("returned to an unfinished rebuild");
+        }
+        let stays_away = is_last && self.rig.random.one_in(3);
+        if !stays_away {
+            self.rig.open(away);
+        }
+        self.rig.until("the volume heals", Story::is_whole);
+        self.rig.pass(3_000);
+        !stays_away
+    }
+
+    fn with_cables(seed: u64, trace: bool) -> Self {
+        let mut rig = Rig::new(seed, DISKS, trace);
+        rig.waits_for_old_copies = true;
+        Story::new(rig)
+    }
+
+    fn create(&mut self) {
+        self.rig.commit(Command::CreateVolume {
+            name: NAME.into(),
+            size: CHUNKS as u64 * CHUNK,
+            mirror: 2,
+            stripe_unit: 1 << 20,
+            stripe_width: 1,
+            read_only: false,
+            instance: 1,
+            chunks: vec![vec![uuid(0), uuid(1)]; CHUNKS],
+        });
+        if self.is_coded {
+            self.rig
+                .commit(coded::set(&self.rig.state, NAME, Some(Scheme::TwoOne)));
+        }
+        self.fill();
+    }
+
+    fn play_cables(&mut self) {
+        self.is_coded = self.rig.random.one_in(3);
+        note!(self.rig, "coded: {}", self.is_coded);
+        self.create();
+        if self.rig.random.one_in(2) {
+            let (name, keep, version) = ("s".into(), Keep::Forever, self.rig.cut(NAME));
+            self.commit_cut(Purpose::Take { name, keep }, version);
+            first_blocks()
+                .step_by(3)
+                .for_each(|first| self.write(OpKind::Write, first, BLOCKS_PER_EXTENT / 2));
+        }
+        let mut bad = Vec::new();
+        for is_last in [false, true] {
+            self.rig.pass(8_000);
+            let has_returned = self.pull_cable(is_last, &mut bad);
+            self.check_all(if has_returned { &[] } else { &bad });
+        }
+        let up = Vec::from_iter((0..DISKS).filter(|&n| self.rig.is_up(Disk(uuid(n)))));
+        let last = self.rig.random.pick(&up);
+        self.rig.pass(3_000);
+        self.rig.close(last);
+        self.check_all(&bad);
+    }
+}
+
+/// The source of a rebuild has a bad sector, and the old copy returns. Afterwards the source alone must have the block.
+pub fn a_returning_disk_repairs_the_bad_sector_that_was_found(seed: u64) {
+    let mut story = Story::with_cables(seed, false);
+    story.create();
+    story.rig.pass(8_000);
+    story.rig.close(1);
+    assert!(story.rig.spoil(1));
+    story.rig.failed.insert(Disk(uuid(1)));
+    story.rig.pass(40_000);
+    story.rig.open(1);
+    story.rig.until("the volume heals", Story::is_whole);
+    story.rig.pass(8_000);
+    story.rig.close(1);
+    story.check_all(&[]);
+}
+
+/// Runs a seed.
+pub fn run(seed: u64, trace: bool) -> Run {
+    guarded(|| {
+        let mut story = Story::with_cables(seed, trace);
+        story.play_cables();
+        Run {
+            verdict: Ok(()),
+            trace: story.rig.random.draw(),
+            stats: story.rig.stats,
+        }
+    })
+}
