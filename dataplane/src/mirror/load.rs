@@ -115,7 +115,12 @@ impl Mirror {
     /// Whether the chunk can be dropped without losing anything.
     fn is_idle(&self, c: u32) -> bool {
         let chunk = &self.chunks[c as usize];
-        let regions = chunk.unsettled | chunk.busy() | chunk.check | chunk.thorough | chunk.given_up;
+        let regions = chunk.unsettled
+            | chunk.busy()
+            | chunk.check
+            | chunk.thorough
+            | chunk.given_up
+            | chunk.shortcut.flawed;
         let whole = chunk.compare == 0 || chunk.compare == !0;
         let is_used = chunk.pieces > 0 || chunk.direct > 0 || chunk.shortcut.is_asked;
         if !chunk.ready || is_used || regions != 0 || !whole || chunk.pause_until > self.now {

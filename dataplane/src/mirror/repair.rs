@@ -10,8 +10,8 @@ use super::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
 
 /// The interval between two attempts adds at most this much to the time for which a block was unreadable.
 const LOOK_MS: u64 = UNREADABLE_MS / 4;
-/// A retry comes within a second after that.
-const REST_MS: u64 = LOOK_MS - 1_000;
+/// A block that waits for an old copy is tried so often at most, after its first [`UNREADABLE_MS`].
+const TRIES: u64 = 16;
 /// How often a block is repaired before its replica is dropped.
 const REPAIRS_MAX: u8 = 2;
 /// Whether the replica is needed as a source: the plan copies a block from it, and no other in-sync replica has the
@@ -59,6 +59,10 @@ impl Mirror {
             tried: 0,
         };
         let seen = self.unreadable.entry((c, task.region)).or_insert(first);
+        if seen.tried >= UNREADABLE_MS {
+            let rested = (self.now - seen.looked).min(self.limits.old_copy_ms / TRIES);
+            (seen.tried, seen.looked) = (seen.tried + rested, seen.looked + rested);
+        }
         task.failed = !seen.is_over(self.now) || seen.tried < self.limits.old_copy_ms;
         if task.failed {
             chunk.starved |= 1 << task.region;
@@ -71,8 +75,11 @@ impl Mirror {
     /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
     pub(super) fn resting_regions(&self, c: u32) -> u64 {
         let all = self.unreadable.range((c, 0)..=(c, u8::MAX));
-        let resting = all.filter(|(_, seen)| seen.tried >= UNREADABLE_MS && self.now < seen.looked + REST_MS);
+        let resting = all.filter(|(_, seen)| {
+            seen.tried >= UNREADABLE_MS && self.now < seen.looked + self.limits.old_copy_ms / TRIES
+        });
         resting.fold(0, |regions, ((_, region), _)| regions | 1 << region)
+            & self.chunks[c as usize].shortcut.flawed
             & !self.chunks[c as usize].unsettled
     }
 

@@ -88,10 +88,18 @@ impl Mirror {
     pub(super) fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
         self.sync_queue.backlog()?;
         for rank in 0..self.sync_queue.rebuilds.len() {
-            let (mut choice, mut from) = (self.begin_choice(), 0);
-            while choice.is_open()
-                && let Some(c) = self.sync_queue.rebuilds[rank].next(from)
-            {
+            // Volumes are placed in similar patterns. If all began with their first chunk, they would need the same link at the same time.
+            let start = (self.config.id.0.wrapping_mul(0x9e37_79b9) >> 8) % self.chunks.len() as u32;
+            let (mut choice, mut from, mut end) = (self.begin_choice(), start, u32::MAX);
+            while choice.is_open() {
+                let c = match self.sync_queue.rebuilds[rank].next(from) {
+                    Some(c) if c < end => c,
+                    _ if end == start => break,
+                    _ => {
+                        (from, end) = (0, start);
+                        continue;
+                    }
+                };
                 from = c + 1;
                 if !self.has_work(c) {
                     // The chunk is queued again when it changes.

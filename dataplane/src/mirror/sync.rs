@@ -465,6 +465,7 @@ impl Mirror {
         self.interrupted.retain(|write| write.place != (c, region));
         // A verification may have been asked for since the region was picked.
         chunk.check &= !(u64::from(verified) << region);
+        chunk.shortcut.flawed &= !(u64::from(chunk.active != 0) << region);
         chunk.compare &= !bit;
         if chunk.active & !chunk.lost & !members == 0 {
             self.unreadable.remove(&(c, region));

@@ -39,3 +39,10 @@ fn a_returning_disk_repairs_the_bad_sector_that_was_found() {
         unibody_tests::sim::salvage::cables::a_returning_disk_repairs_the_bad_sector_that_was_found,
     );
 }
+
+#[test]
+fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column() {
+    (0..8).for_each(
+        unibody_tests::sim::salvage::cables::a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column,
+    );
+}

@@ -326,8 +326,9 @@ impl Site {
                 self.flags(name)
             };
             let (dir, address) = (self.path(name), free_address());
-            let line =
-                format!("node {how} --setup-only --dir {dir} --name {name} --listen {address} {flags}");
+            let line = format!(
+                "node {how} --setup-only --dir {dir} --name {name} --listen {address} --out-after 600 {flags}"
+            );
             // A disk that is an older copy fails the first run, which sets the node up all the same.
             if !self.attempt(&line, &["an older copy of itself"]) {
                 self.require(&line);

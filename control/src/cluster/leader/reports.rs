@@ -113,7 +113,7 @@ fn failure(node: &NodeStatus, uuid: &str) -> Option<String> {
 }
 
 /// For how long a disk has been out of service. A node that has never opened it knows only the paths at which it has found nothing.
-fn out_for(node: &NodeStatus, uuid: &str) -> Option<Duration> {
+pub(crate) fn out_for(node: &NodeStatus, uuid: &str) -> Option<Duration> {
     let listed = |uuid: &str| {
         node.disks
             .iter()

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::balance::{CROWDED, DiskUsage, FULL};
-use super::evacuate::{MOVES_MAX, empty_disk, for_each_volume, take_room};
+use super::evacuate::{MOVES_MAX, applied, empty_disk, for_each_volume, take_room};
 use super::{ObservedState, columns, placer};
 use crate::{Command, Disk, FORMAT_WITH_EARLY_REBUILDS, Replica, ReplicaState, State, Volume};
 
@@ -88,8 +88,8 @@ fn way_back(
 }
 
 /// Ends the rebuilds whose old copy or column is in service again.
-pub(super) fn take_back(state: &State, observed: &ObservedState) -> Vec<Command> {
-    let mut from = BTreeSet::new();
+pub(super) fn take_back(after: &mut Cow<'_, State>, observed: &ObservedState) -> Vec<Command> {
+    let (state, mut from) = (&**after, BTreeSet::new());
     for volume in (state.volumes.counts().unhealthy.keys()).filter_map(|name| state.volumes.get(name)) {
         for (slots, _) in volume.chunks.lists() {
             let going = slots
@@ -98,14 +98,16 @@ pub(super) fn take_back(state: &State, observed: &ObservedState) -> Vec<Command>
             from.extend(going.map(|slot| slot.disk));
         }
     }
-    let (mut after, mut room, mut commands) = (Cow::Borrowed(state), MOVES_MAX, Vec::new());
-    for from in from {
-        commands.extend(for_each_volume(&mut after, from, |state, name, volume| {
+    let (mut room, mut commands) = (MOVES_MAX, Vec::new());
+    while room > 0
+        && let Some(from) = from.pop_first()
+    {
+        commands.extend(for_each_volume(after, from, |state, name, volume| {
             let to = (0u32..).zip(&volume.chunks).filter_map(|(chunk, slots)| {
                 let slot = slots.iter().find(|slot| slot.disk == from)?;
                 Some((chunk, way_back(state, observed, volume, slots, slot)?.0))
             });
-            let to = take_room(to.collect(), &mut room);
+            let to = take_room(to.take(room).collect(), &mut room);
             (!to.is_empty()).then(|| Command::Move {
                 name: name.to_owned(),
                 generation: volume.generation,
@@ -115,6 +117,7 @@ pub(super) fn take_back(state: &State, observed: &ObservedState) -> Vec<Command>
             })
         }));
     }
-    commands.extend(columns::take_back(&after, observed));
+    let columns = columns::take_back(after, observed);
+    commands.extend(applied(after, columns));
     commands
 }

@@ -52,12 +52,10 @@ pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
             commands.extend(empty_disk(&mut after, disk, observed, &mut placer, &mut room));
         }
     }
-    commands.extend(super::columns::plan(&after, observed));
-    for plan in [early::take_back, early::plan] {
-        if commands.is_empty() {
-            commands = plan(state, observed);
-        }
-    }
+    let columns = super::columns::plan(&after, observed);
+    commands.extend(applied(&mut after, columns));
+    commands.extend(early::take_back(&mut after, observed));
+    commands.extend(early::plan(&after, observed));
     commands
 }
 
@@ -223,6 +221,11 @@ pub(super) fn for_each_volume(
     let commands: Vec<_> = volumes
         .filter_map(|(name, volume)| command(after, name, volume))
         .collect();
+    applied(after, commands)
+}
+
+/// Applies commands to `after`, and returns them.
+pub(super) fn applied(after: &mut Cow<'_, State>, commands: Vec<Command>) -> Vec<Command> {
     for command in &commands {
         // A command that is refused here will also be refused when it is proposed, and is then planned again.
         after.to_mut().apply(command).ok();

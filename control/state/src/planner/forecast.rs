@@ -5,19 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::balance::FULL;
+use super::balance::{CROWDED, FULL};
 use super::columns::ColumnPlacer;
 use super::{ObservedState, Placer, early};
 use crate::{Command, Disk, LayoutCommand, NodeId, Replica, ReplicaState, State, Volume};
 
 /// The part of their time that the busiest disk or link is in use during a rebuild without guests. Measured in the rig.
-const USE: f64 = 0.9;
+const USE: f64 = 0.85;
 
 /// The bytes that a rebuild moves. Disks are named by their identities, and nodes by their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Traffic {
     /// What has no other place, or no source.
     pub stranded: u64,
+    /// The part of what is written for which its disks have no room. Other disks may have some.
+    pub without_room: u64,
     /// What each disk reads.
     pub read: BTreeMap<String, u64>,
     /// What each disk writes.
@@ -43,6 +45,27 @@ pub struct Rates {
     pub owner: Option<f64>,
 }
 
+impl Rates {
+    /// Gives each disk at least the median rates of its class. Other work, such as a checkpoint or the scrub, lowers what is measured of a
+    /// single disk many times over. `classes` has the class of each disk.
+    pub fn level(&mut self, classes: &BTreeMap<String, String>) {
+        for rates in [&mut self.read, &mut self.write] {
+            for class in BTreeSet::from_iter(classes.values()) {
+                let disks = || classes.keys().filter(|disk| classes[*disk] == *class);
+                let mut measured = Vec::from_iter(disks().filter_map(|disk| rates.get(disk).copied()));
+                measured.sort_by(f64::total_cmp);
+                let Some(&median) = measured.get(measured.len() / 2) else {
+                    continue;
+                };
+                for disk in disks() {
+                    let rate = rates.entry(disk.clone()).or_default();
+                    *rate = rate.max(median);
+                }
+            }
+        }
+    }
+}
+
 /// What limits a rebuild.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part<'a> {
@@ -60,6 +83,15 @@ impl Traffic {
     /// All that is written.
     pub fn bytes(&self) -> u64 {
         self.written.values().sum()
+    }
+
+    /// The bytes that would fill disks beyond so many percent.
+    fn excess(&self, state: &State, observed: &ObservedState, percent: u64) -> u64 {
+        let excess = |(disk, used): (&Disk, &u64)| {
+            let room = state.disks.get(disk)?.bytes / 100 * percent.saturating_sub(*used);
+            self.written.get(&disk.to_string())?.checked_sub(room)
+        };
+        observed.usage.used.iter().filter_map(excess).sum()
     }
 
     /// Counts a replica or column that the owner of `volume` builds from so many bytes of each source.
@@ -124,18 +156,10 @@ pub fn is_early(
         missing: observed.missing.union(victims).copied().collect(),
         ..ObservedState::default()
     };
-    let has_room = |(disk, used): (&Disk, &u64)| {
-        let room =
-            state.disks.get(disk).map_or(0, |record| record.bytes) / 100 * FULL.0.saturating_sub(*used);
-        traffic
-            .written
-            .get(&disk.to_string())
-            .is_none_or(|&bytes| bytes <= room)
-    };
     victims
         .iter()
         .all(|&disk| early::hindrance(state, &failed, disk).is_none())
-        && observed.usage.used.iter().all(has_room)
+        && traffic.excess(state, observed, FULL.0) == 0
 }
 
 /// The traffic if the `victims` failed now. `stored` gives the bytes in a volume's average replica on them, and in its average column.
@@ -200,5 +224,6 @@ pub fn traffic(
             traffic.add(state, volume, &sources, Disk(target), stored(volume)[1]);
         }
     }
+    traffic.without_room = traffic.excess(state, observed, CROWDED.0);
     traffic
 }

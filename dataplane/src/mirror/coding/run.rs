@@ -210,7 +210,7 @@ impl Mirror {
     /// Whether a job gives up on the damage in its row now. It waits while a read may succeed again, or a whole column may return.
     ///
     /// One that has a successor may be gone for good, so it is awaited for a limited time. It is not needed for a torn stripe, which
-    /// the mirror hides.
+    /// the mirror hides. But a bad block in a region in doubt may be torn or rotten.
     pub(super) fn is_hopeless(&mut self, j: usize, trouble: Trouble) -> bool {
         let (job, columns) = (&self.coding.jobs[j], &self.config.code.columns);
         let is_away = |n: usize| {
@@ -232,7 +232,12 @@ impl Mirror {
         if members(away).any(|n| columns.homes(job.group.first + n as u32).len() == 1) {
             seen.tried = 0;
         }
-        seen.is_over(self.now) && (away == 0 || job.may_be_torn() || seen.tried >= self.limits.away_ms)
+        let wait = match job.may_be_torn() {
+            true if job.parts().iter().all(|part| part.bad == 0) => 0,
+            true => self.limits.old_copy_ms,
+            false => self.limits.away_ms,
+        };
+        seen.is_over(self.now) && (away == 0 || seen.tried >= wait)
     }
 
     /// Leaves a member with this record of the present stripe, or with none. The blocks in `write` come from the sheet.

@@ -214,6 +214,10 @@ impl VirtualDisk {
         self.log.contains(&(block * BLOCK as u64))
     }
 
+    pub(crate) fn is_readable(&self, block: u64) -> bool {
+        !self.unreadable.contains(&block)
+    }
+
     /// Whether a block is one of a slot.
     pub(crate) fn is_data(&self, block: u64) -> bool {
         block * BLOCK as u64 >= self.records.end && !self.is_in_log(block)

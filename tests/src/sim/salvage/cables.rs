@@ -4,7 +4,7 @@
 //! and the guest works on other extents. What must hold:
 //! * If the disk returns before it counts as lost, no block is lost.
 //! * If it never returns, the volume heals all the same. Only blocks with a bad sector, or with one in their stripe, may fail.
-//! * The same holds if any other disk fails afterwards.
+//! * If any other disk fails afterwards, only a sector that nobody has repaired yet excuses an error.
 
 use unibody_dataplane::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK};
 use unibody_dataplane::mirror::OpKind;
@@ -14,6 +14,13 @@ use super::rig::{OUT_AFTER_MS, Rig, uuid};
 use super::{CHUNKS, DISKS, NAME, Story, first_blocks};
 use crate::sim::common::coded;
 use crate::sim::common::run::{Run, guarded, note};
+
+struct BadSector {
+    /// The block of the volume, what it held, and the disk and its block.
+    block: u64,
+    content: u64,
+    place: (usize, u64),
+}
 
 impl Story {
     fn is_whole(rig: &mut Rig) -> bool {
@@ -38,20 +45,33 @@ impl Story {
         }
     }
 
-    /// Pulls a cable. Adds the blocks that depend on the bad sector to `bad`. Returns whether the disk has returned.
-    fn pull_cable(&mut self, is_last: bool, bad: &mut Vec<u64>) -> bool {
+    /// The blocks that may fail once a disk is gone: those whose sector on another disk is still bad, and their neighbours in a stripe.
+    fn excused(&self, sectors: &[BadSector], gone: usize) -> Vec<u64> {
+        let bad = sectors
+            .iter()
+            .filter(|bad| bad.place.0 != gone && !self.rig.has(bad.place, bad.content));
+        let neighbour = u64::from(self.is_coded) * BLOCKS_PER_EXTENT as u64;
+        bad.flat_map(|bad| [bad.block, bad.block ^ neighbour]).collect()
+    }
+
+    /// Pulls a cable, and adds a bad sector. Returns the blocks that may be lost.
+    fn pull_cable(&mut self, is_last: bool, sectors: &mut Vec<BadSector>) -> Vec<u64> {
         let holders = Vec::from_iter((0..DISKS).filter(|&n| self.rig.state.has_replicas(uuid(n))));
         let (away, firsts) = (self.rig.random.pick(&holders), Vec::from_iter(first_blocks()));
         let extent = self.rig.random.pick(&firsts);
         // The first bad sector may still be there. A second one for the same block would be a loss without any cable.
         let block = extent + 2 * self.rig.random.below(BLOCKS_PER_EXTENT as u64 / 2) + u64::from(is_last);
-        bad.push(block);
-        bad.extend(self.is_coded.then_some(block ^ BLOCKS_PER_EXTENT as u64));
         self.rig.close(away);
         let content = *self.views[NAME][&block].last().expect("it was written");
-        if self.rig.spoil(content) {
+        if let Some(place) = self.rig.spoil(content) {
             self.rig.count("bad sector");
+            sectors.push(BadSector {
+                block,
+                content,
+                place,
+            });
         }
+        let at_risk = self.excused(sectors, away);
         self.rig.failed.insert(Disk(uuid(away)));
         // The last request may wait for two minutes.
         let (end, last) = (
@@ -61,10 +81,11 @@ impl Story {
         while self.rig.now < end {
             // A stale copy proves a block only while its extent, or its stripe, has not changed.
             let other = self.rig.random.pick(&firsts);
-            let is_apart =
-                |first: u64| first % (CHUNK / BLOCK as u64) / 256 != extent % (CHUNK / BLOCK as u64) / 256;
+            let is_apart = at_risk
+                .iter()
+                .all(|block| block / BLOCKS_PER_EXTENT as u64 != other / BLOCKS_PER_EXTENT as u64);
             match self.rig.random.below(6) {
-                0 | 1 if is_apart(other) => self.write(OpKind::Write, other, BLOCKS_PER_EXTENT),
+                0 | 1 if is_apart => self.write(OpKind::Write, other, BLOCKS_PER_EXTENT),
                 2 => _ = self.rig.request(NAME, OpKind::Read, block, 1),
                 3 => self.rig.replace_owners(),
                 _ => {}
@@ -88,7 +109,7 @@ impl Story {
         }
         self.rig.until("the volume heals", Story::is_whole);
         self.rig.pass(3_000);
-        !stays_away
+        if stays_away { at_risk } else { Vec::new() }
     }
 
     fn with_cables(seed: u64, trace: bool) -> Self {
@@ -126,17 +147,18 @@ impl Story {
                 .step_by(3)
                 .for_each(|first| self.write(OpKind::Write, first, BLOCKS_PER_EXTENT / 2));
         }
-        let mut bad = Vec::new();
+        let (mut sectors, mut lost) = (Vec::new(), Vec::new());
         for is_last in [false, true] {
             self.rig.pass(8_000);
-            let has_returned = self.pull_cable(is_last, &mut bad);
-            self.check_all(if has_returned { &[] } else { &bad });
+            lost = self.pull_cable(is_last, &mut sectors);
+            self.check_all(&lost);
         }
         let up = Vec::from_iter((0..DISKS).filter(|&n| self.rig.is_up(Disk(uuid(n)))));
         let last = self.rig.random.pick(&up);
         self.rig.pass(3_000);
         self.rig.close(last);
-        self.check_all(&bad);
+        lost.extend(self.excused(&sectors, last));
+        self.check_all(&lost);
     }
 }
 
@@ -146,13 +168,44 @@ pub fn a_returning_disk_repairs_the_bad_sector_that_was_found(seed: u64) {
     story.create();
     story.rig.pass(8_000);
     story.rig.close(1);
-    assert!(story.rig.spoil(1));
+    assert!(story.rig.spoil(1).is_some());
     story.rig.failed.insert(Disk(uuid(1)));
     story.rig.pass(40_000);
     story.rig.open(1);
     story.rig.until("the volume heals", Story::is_whole);
     story.rig.pass(8_000);
     story.rig.close(1);
+    story.check_all(&[]);
+}
+
+/// A column is being rebuilt. Another one of its stripe has a bad sector, and is in doubt after a crash.
+pub fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column(seed: u64) {
+    let mut story = Story::with_cables(seed, false);
+    story.is_coded = true;
+    story.create();
+    story.rig.pass(8_000);
+    // The second stripe of the row is written anew, and its columns are still dirty.
+    story.write(OpKind::Write, 2 * BLOCKS_PER_EXTENT as u64, BLOCKS_PER_EXTENT);
+    story.write(OpKind::Write, 3 * BLOCKS_PER_EXTENT as u64, BLOCKS_PER_EXTENT);
+    story.rig.pass(600);
+    let (source, _) = story.rig.spoil(1).expect("it was written");
+    let mut homes = story
+        .volume()
+        .columns
+        .all_homes()
+        .map(|(home, _)| home.disk.0.0 as usize - 1);
+    let away = homes
+        .find(|&disk| disk != source && disk > 1)
+        .expect("there are three columns");
+    drop(homes);
+    [away, source]
+        .into_iter()
+        .for_each(|disk| _ = story.rig.close(disk));
+    story.rig.open(source);
+    story.rig.failed.insert(Disk(uuid(away)));
+    story.rig.pass(100_000);
+    story.rig.open(away);
+    story.rig.until("the volume heals", Story::is_whole);
     story.check_all(&[]);
 }
 

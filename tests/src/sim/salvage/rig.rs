@@ -170,8 +170,8 @@ impl Rig {
         self.drives[n].disk = blank(n);
     }
 
-    /// Damages a block with this content on a disk in service. Returns whether there is one.
-    pub(super) fn spoil(&mut self, content: u64) -> bool {
+    /// Damages a block with this content on a disk in service. Returns its disk and its place, if there is one.
+    pub(super) fn spoil(&mut self, content: u64) -> Option<(usize, u64)> {
         let bytes = content.to_le_bytes().repeat(BLOCK / 8);
         let mut places = Vec::new();
         for (n, drive) in self
@@ -191,12 +191,16 @@ impl Rig {
                     .map(|block| (n, block)),
             );
         }
-        if !places.is_empty() {
-            let (n, block) = self.random.pick(&places);
-            let fault = self.drives[n].disk.decay(block, true, &mut self.random);
-            note!(self, "disk {}, block {block} with {content}: {fault}", n + 1);
-        }
-        !places.is_empty()
+        let (n, block) = (!places.is_empty()).then(|| self.random.pick(&places))?;
+        let fault = self.drives[n].disk.decay(block, true, &mut self.random);
+        note!(self, "disk {}, block {block} with {content}: {fault}", n + 1);
+        Some((n, block))
+    }
+
+    /// Whether a place on a disk can be read, and has this content.
+    pub(super) fn has(&self, (n, block): (usize, u64), content: u64) -> bool {
+        let disk = &self.drives[n].disk;
+        disk.is_readable(block) && disk.peek(block * BLOCK as u64) == content.to_le_bytes().repeat(BLOCK / 8)
     }
 
     pub(super) fn image(&self, n: usize) -> Image {

@@ -15,6 +15,7 @@ pub(super) type Placement = Vec<Vec<String>>;
 pub(super) struct Rates {
     pub(super) parts: forecast::Rates,
     pub(super) node_of: BTreeMap<String, String>,
+    pub(super) class_of: BTreeMap<String, String>,
     /// What the certificate calls each disk.
     pub(super) name_of: BTreeMap<String, String>,
     /// Seconds for which each disk was busy during the rebuild. It needs no longer, whatever its rates were before.

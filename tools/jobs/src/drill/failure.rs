@@ -167,6 +167,7 @@ fn prepare(session: &mut Session) -> Result<(Placement, Rates)> {
             owner: None,
         },
         node_of: by_disk(|disk| disk.node.clone()),
+        class_of: by_disk(|disk| disk.disk.class.clone()),
         name_of: by_disk(|disk| format!("{} of node {}", disk.disk.name, disk.node)),
         busy: BTreeMap::new(),
     };

@@ -16,7 +16,7 @@ const DEADLINE_S: f64 = 12.0 * 3600.0;
 
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct Forecast {
-    /// What the victim holds, without the drill's volume, and how much of that would have no other place or no source.
+    /// What the victim holds, without the drill's volume, and how much of that would have no room or no source.
     bytes: u64,
     stranded: u64,
     /// Until the rebuild begins, and the same if the victim's node is down.
@@ -37,6 +37,7 @@ impl Forecast {
             && (measured.bound.as_ref()).is_none_or(|bound| bound.seconds < LIMITED * measured.copied_s)
             && (rates.parts.link.get(&plan.here)).is_none_or(|link| rate < LIMITED * link);
         let mut parts = rates.parts.clone();
+        parts.level(&rates.class_of);
         let hardware = real.traffic.forecast(&parts).map_or(0.0, |(seconds, _)| seconds);
         parts.owner = Some(rate).filter(|&rate| was_limited && rate > 0.0);
         let is_beside_load = parts.owner.is_some() && !plan.is_idle;
@@ -50,7 +51,7 @@ impl Forecast {
         let (seconds, by) = found.unzip();
         Forecast {
             bytes: real.traffic.bytes() + real.traffic.stranded,
-            stranded: real.traffic.stranded,
+            stranded: real.traffic.stranded + real.traffic.without_room,
             wait_s: real.wait_seconds,
             out_after_s: real.out_after_seconds,
             seconds,
@@ -81,7 +82,10 @@ impl Forecast {
         };
         let stranded = match self.stranded {
             0 => String::new(),
-            bytes => format!("; {} of it has no other place or no other copy", size(bytes)),
+            bytes => format!(
+                "; {} of it has no other copy or no room elsewhere, and would not be rebuilt",
+                size(bytes)
+            ),
         };
         format!(
             "{victim} holds {}; after a wait of {wait} {end}{stranded}",

@@ -9,6 +9,7 @@ use unibody_state::planner::{ObservedState, early};
 use unibody_state::{Disk, ReplicaState, State};
 
 use crate::cluster::handle::ask::Reported;
+use crate::cluster::leader::out_for;
 use crate::failure::name_of;
 
 /// From so many disks on, two copies are worth a notice.
@@ -30,13 +31,14 @@ pub(super) fn status(state: &State, reported: &Reported, disks: &[DiskSummary]) 
     let wait = |(disk, summary): &(Disk, &DiskSummary)| {
         let load = counts.disks.get(disk)?;
         let unplaced = load.entries() - load.columns_leaving;
-        let left = early::FAILED_AFTER
-            .as_secs()
-            .checked_sub(summary.disk.out_seconds.unwrap_or(0));
+        let node = reported.get(&state.disks[disk].node)?;
+        let left = out_for(node, &summary.disk.uuid).and_then(|time| early::FAILED_AFTER.checked_sub(time));
         let why = match (early::hindrance(state, &observed, *disk), left) {
             _ if unplaced == 0 || matches!(&*summary.disk.state, "opening" | "older") => return None,
-            (Some(why), _) => format!("is rebuilt after `--out-after`, because {why}"),
-            (None, Some(seconds)) => format!("is rebuilt in {seconds} s, unless it returns"),
+            (Some(why), _) => {
+                format!("waits for `--out-after`, because {why}, and then for room on other disks")
+            }
+            (None, Some(left)) => format!("is rebuilt in {} s, unless it returns", left.as_secs()),
             (None, None) => format!(
                 "has {unplaced} replicas that wait for another copy to be in service, or for a disk in another failure domain with room. \
                  Until `--out-after`, that must be less than {} % full",

@@ -114,3 +114,42 @@ fn several_disks_of_a_node_full_targets_and_old_nodes_wait_until_the_disk_is_los
         );
     }
 }
+
+#[test]
+fn a_failed_disk_does_not_wait_for_another_that_is_being_emptied() {
+    let mut state = filled(FORMAT);
+    leave(&mut state, 40);
+    let commands = plan(&state, &with_failed(&state, &[10]));
+    state.apply_all(commands.clone());
+    assert!(
+        commands
+            .iter()
+            .any(|command| matches!(command, Command::AddReplicas { .. }))
+    );
+    assert!(commands.iter().any(|command| matches!(
+        command,
+        Command::Move {
+            from: DiskUuid(10),
+            ..
+        }
+    )));
+}
+
+#[test]
+fn a_forecast_counts_what_finds_no_room() {
+    let state = filled(FORMAT);
+    let (mut observed, victims) = (with_failed(&state, &[]), [Disk(DiskUuid(10))].into());
+    let mut forecast = |used: u64| {
+        (observed.online.clone().into_iter()).for_each(|disk| observed.usage.update(disk, 100, 100 - used));
+        let size = state.disks[&Disk(DiskUuid(10))].bytes;
+        let traffic = planner::forecast::traffic(&state, &observed, &victims, |_| [size / 100, 0]);
+        (
+            planner::forecast::is_early(&state, &observed, &victims, &traffic),
+            traffic.without_room > 0,
+        )
+    };
+    assert_eq!(
+        [50, 82, 94].map(&mut forecast),
+        [(true, false), (false, false), (false, true)]
+    );
+}

@@ -249,6 +249,12 @@ impl Rig {
         let traffic = forecast::traffic(&self.state, &self.observed, &victims, |volume| {
             stored.get(&volume.id).copied().unwrap_or_default()
         });
-        traffic.forecast(rates).map_or(0.0, |(seconds, _)| seconds)
+        let mut rates = rates.clone();
+        rates.level(
+            &(0..self.drives.len())
+                .map(|drive| (name(drive), String::new()))
+                .collect(),
+        );
+        traffic.forecast(&rates).map_or(0.0, |(seconds, _)| seconds)
     }
 }

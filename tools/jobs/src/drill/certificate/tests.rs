@@ -200,7 +200,7 @@ fn the_forecast_has_the_wait_and_the_pace_that_the_drill_has_shown() {
     };
     assert_eq!(
         text(&real, 10.0, true),
-        "it holds 1 TiB; after a wait of 50 s (30 min if its node is down) it is rebuilt in about 19 min without busy guests, limited by disk a"
+        "it holds 1 TiB; after a wait of 50 s (30 min if its node is down) it is rebuilt in about 20 min without busy guests, limited by disk a"
     );
     assert!(
         text(&real, 18.0, true).ends_with("5.1 h without busy guests, limited by the reactors of node n1")
