@@ -57,7 +57,7 @@ impl RebuildStatus {
             });
         let unreadable: u64 = nodes.iter().map(|(_, node)| node.unreadable).sum();
         waits.extend((unreadable > 0).then(|| {
-            format!("{unreadable} MiB have a block that no disk in service can read. It is given up unless a disk that is away returns within `--out-after`")
+            format!("{unreadable} MiB cannot be copied, because no disk in service can read a block there. The block is given up unless a disk that is away returns within `--out-after`")
         }));
         (last.is_some() || !waits.is_empty()).then(|| RebuildStatus {
             bytes: owners().map(|(_, node)| node.bytes).sum(),

@@ -7,6 +7,7 @@ use unibody_client::counters::Counters;
 use unibody_client::status::{DiskStatus, OlderStatus, ReactorStatus, VolumeStatus};
 use unibody_dataplane::disk::DiskKind;
 use unibody_dataplane::frontend::Export;
+use unibody_dataplane::ids::REGION;
 use unibody_dataplane::mirror::{MirrorStatus, Phase};
 use unibody_dataplane::plane::{ShardStatus, VolumeIndex};
 use unibody_state::{Disk, State, Volume};
@@ -105,7 +106,7 @@ pub(crate) fn healing<'a>(
         .collect()
 }
 
-/// The bytes that volumes have left to rebuild, and their unreadable regions. `record` returns the record of a volume.
+/// The bytes that volumes have left to rebuild apart from their unreadable regions, and the number of those. `record` returns the record of a volume.
 pub(crate) fn rebuilding<'a>(
     shards: &[ShardStatus],
     record: impl Fn(VolumeIndex) -> Option<&'a Volume>,
@@ -119,7 +120,10 @@ pub(crate) fn rebuilding<'a>(
         .filter(is_rebuilding)
         .fold((0, 0), |(bytes, unreadable), (_, mirror)| {
             (
-                bytes + mirror.bytes_to_rebuild,
+                bytes
+                    + mirror
+                        .bytes_to_rebuild
+                        .saturating_sub(mirror.regions_unreadable * REGION as u64),
                 unreadable + mirror.regions_unreadable,
             )
         })

@@ -67,14 +67,14 @@ fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     const FOUND: &[(Bug, u64, u64)] = &[
         (Bug::SinkWhileBuilding, 1_000, 37),
-        (Bug::ShedUnproved, 1_000, 27),
+        (Bug::ShedUnproved, 1_000, 19),
         (Bug::ZerosSwept, 1_000, 0),
         (Bug::ZeroIgnoresStripe, 1_000, 3),
         (Bug::WriteLeavesMask, 1_000, 3),
-        (Bug::FilledIgnored, 1_000, 62),
+        (Bug::FilledIgnored, 1_000, 28),
         (Bug::OldReaderServed, 1_000, 16),
-        (Bug::SweptEarly, 1_000, 60),
-        (Bug::SettleUnmended, 1_000, 30),
+        (Bug::SweptEarly, 1_000, 62),
+        (Bug::SettleUnmended, 1_000, 28),
         (Bug::ColumnDroppedEarly, 1_000, 30),
     ];
     NODE.finds(FOUND, &[Bug::CODING]);

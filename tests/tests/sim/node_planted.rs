@@ -50,7 +50,7 @@ const EXHAUSTED: &[(Bug, (u64, usize))] = &[
     (Bug::SkipReconcile, (0, 0)),
     (Bug::RebuildForgetsTrims, (0, 2)),
     (Bug::RebuildWithoutLock, (0, 1)),
-    (Bug::PromoteWithoutFlush, (4, 4)),
+    (Bug::PromoteWithoutFlush, (12, 4)),
     (Bug::PromoteWithoutCompare, (0, 2)),
     (Bug::FlushEarly, (0, 0)),
     (Bug::PendingPromotionForgotten, (12, 2)),

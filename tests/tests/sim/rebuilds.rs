@@ -204,3 +204,13 @@ fn many_owners_do_not_queue_so_much_that_a_returning_hard_disk_is_abandoned() {
         "{outcome:?}"
     );
 }
+
+#[test]
+fn columns_on_flash_are_rebuilt_as_fast_as_their_owners_link_allows() {
+    let outcome = rebuild(hardware(7, 1, Kind::STREAMING_NVME), |rig| {
+        let volume = rig.create(112);
+        rig.fill(volume, &rig.chunks(volume, None));
+        rig.code(volume, Scheme::FourTwo);
+    });
+    assert!(outcome.bound.0 >= 0.8 * outcome.seconds, "{outcome:?}");
+}

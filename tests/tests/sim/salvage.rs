@@ -37,7 +37,7 @@ fn replay() {
 #[test]
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
-    SALVAGE.finds(&[(Bug::WithheldServed, 100, 0)], &[Bug::SALVAGE]);
+    SALVAGE.finds(&[(Bug::WithheldServed, 100, 2)], &[Bug::SALVAGE]);
 }
 
 #[test]

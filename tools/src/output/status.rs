@@ -121,13 +121,21 @@ fn cluster_status(text: &mut Text, status: &ClusterStatus) {
         vms_table(text, &status.vms);
     }
     backlogs(text, status.volumes.iter().map(|volume| &volume.volume));
-    let rebuild = status.rebuild.as_ref();
-    let line = rebuild.and_then(|rebuild| Some(format!("Rebuild: {}.", rebuild.line()?)));
-    if let Some(line) = line.or_else(|| healing(status.volumes.iter().map(|volume| &volume.volume))) {
-        text.line(format_args!("\n{line}"));
-    }
-    for wait in rebuild.iter().flat_map(|rebuild| &rebuild.waits) {
-        text.line(format_args!("Waiting: {wait}."));
+    let lines = match &status.rebuild {
+        Some(rebuild) => {
+            let waits = rebuild.waits.iter().map(|wait| format!("Waiting: {wait}."));
+            Vec::from_iter(
+                rebuild
+                    .line()
+                    .map(|line| format!("Rebuild: {line}."))
+                    .into_iter()
+                    .chain(waits),
+            )
+        }
+        None => Vec::from_iter(healing(status.volumes.iter().map(|volume| &volume.volume))),
+    };
+    if !lines.is_empty() {
+        text.line(format_args!("\n{}", lines.join("\n")));
     }
     text.line(format_args!("\n{}", space(status)));
     text.notes(status.space.classes.iter().map(

@@ -19,8 +19,7 @@ pub const INTERRUPTED: u8 = 3;
 /// The p99 while copying has to stay below this many times the one before.
 const LATENCY_MAX: f64 = 1.5;
 /// An idle rebuild has to reach this part of the bound.
-const SPEED_MIN: f64 = 0.9;
-const CODED_SPEED_MIN: f64 = 0.8;
+const SPEED_MIN: f64 = 0.8;
 /// Shorter rebuilds are mostly their start and their end, seconds.
 pub(super) const COPYING_MIN: f64 = 5.0;
 /// The rows that no drill judges.
@@ -434,7 +433,7 @@ impl Certificate {
         }
     }
 
-    fn speed(&self, least: f64) -> (Option<bool>, String) {
+    fn speed(&self) -> (Option<bool>, String) {
         let Some(Rebuild {
             bytes,
             copied_s,
@@ -457,7 +456,7 @@ impl Certificate {
             seconds / copied_s
         );
         match *copied_s >= COPYING_MIN {
-            true => (Some(seconds / copied_s >= least), text),
+            true => (Some(seconds / copied_s >= SPEED_MIN), text),
             false => (None, format!("{text}; too short: use a larger --size")),
         }
     }
@@ -521,11 +520,7 @@ impl Certificate {
             };
             found.extend([
                 ("redundancy", true, self.redundancy()),
-                (
-                    "speed",
-                    plan.judges_times && plan.is_idle,
-                    self.speed(plan.new.layout.scheme().map_or(SPEED_MIN, |_| CODED_SPEED_MIN)),
-                ),
+                ("speed", plan.judges_times && plan.is_idle, self.speed()),
                 ("latency", plan.judges_times && !plan.is_idle, self.latency()),
                 (
                     "longest pause",

@@ -94,7 +94,7 @@ fn each_fault_fails_its_row_and_what_proves_too_little_is_not_certified() {
             ": redundancy.",
         ),
         (
-            |found, plan, _| (found.rebuild.as_mut().unwrap().copied_s, plan.is_idle) = (10.1, true),
+            |found, plan, _| (found.rebuild.as_mut().unwrap().copied_s, plan.is_idle) = (11.3, true),
             1,
             ": speed.",
         ),
