@@ -12,7 +12,8 @@ use unibody_client::drills::{DrillForecast, DrillStatus, DrillVolume, NewDrill, 
 use unibody_client::local_request::LocalRequest;
 use unibody_dataplane::code::Group;
 use unibody_dataplane::geometry::Geometry;
-use unibody_state::planner::{early, forecast};
+use unibody_state::planner::evacuate::early;
+use unibody_state::planner::forecast;
 use unibody_state::{
     Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
     Volume, planner,

@@ -3,20 +3,22 @@
 //! Invariants: encoding and decoding are inverse to each other. Values that are out of range are refused here, so they
 //! never reach a replica.
 
+mod fields;
+
+use self::fields::{VIEW, crcs_at, flag, image_at, put_crcs, put_epoch, put_image, put_view, view_at};
 use super::frame::{
     CRC_U, DIGEST, DIGEST_EXTENT, EPOCHS, FrameError, Head, IMAGE, INSTALL_EPOCH, Kind, MERGE, META_MAX,
-    NOTICE, READ_EPOCHS, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
+    NOTICE, SEALED_CHUNK, SEALED_HEAD, SEALED_MAX, put, u16_at, u32_at, u64_at, u128_at,
 };
 use crate::checksum::Crc;
-use crate::history::{Branch, Epochs};
 use crate::ids::{
     BlockMask, BootId, ChunkKey, DiskUuid, EXTENTS_PER_REGION, Generation, LayerId, PowerId,
     REGIONS_PER_CHUNK, Version, VolumeId, block_mask,
 };
 use crate::memory::Payload;
 use crate::replica::{
-    ChunkRef, Cover, Crcs, ExtentDigest, ExtentImage, Header, Held, Others, Reply, Request, Sealed, Span,
-    Status, Summary, View,
+    ChunkRef, Cover, ExtentDigest, ExtentImage, Header, Held, Others, Reply, Request, Sealed, Span, Status,
+    Summary, View,
 };
 
 /// A buffer for the `meta` of any frame except digests, summaries and seal replies.
@@ -617,105 +619,6 @@ impl Notice {
             power: PowerId(u128_at(meta, 32)),
         })
     }
-}
-
-fn flag(flags: u16) -> Result<bool, FrameError> {
-    match flags {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(FrameError::Value),
-    }
-}
-
-/// Writes an epoch and sets its flag, unless it is zero. Returns its length in bytes.
-fn put_epoch(head: &mut Head, to: &mut [u8], epoch: Version) -> usize {
-    if epoch == Version::ZERO {
-        return 0;
-    }
-    head.flags |= EPOCHS;
-    put(to, 0, &epoch.0.to_le_bytes());
-    8
-}
-
-/// The flags of a read that say which kind of view it has.
-const VIEW: u16 = 2 | 4;
-
-/// Writes a view and sets its flags, unless it shows all records. Returns its length in bytes.
-fn put_view(head: &mut Head, to: &mut Meta, view: &View) -> usize {
-    let (kind, top, epochs) = match view {
-        View::All => return 0,
-        View::Epoch(epoch) => (0, *epoch, None),
-        View::Own(epochs) => (2, epochs.top(), Some(epochs)),
-        View::Base(epochs) => (4, epochs.top(), Some(epochs)),
-    };
-    head.flags |= EPOCHS | kind;
-    to[..READ_EPOCHS].fill(0);
-    put(to, 0, &top.0.to_le_bytes());
-    for (n, branch) in epochs.into_iter().flat_map(Epochs::branches).enumerate() {
-        put(to, 8 + 12 * n, &branch.start.0.to_le_bytes());
-        put(to, 12 + 12 * n, &branch.from.0.to_le_bytes());
-    }
-    READ_EPOCHS
-}
-
-fn view_at(kind: u16, from: &[u8]) -> Result<View, FrameError> {
-    let top = Version(u64_at(from, 0));
-    let branches = from[8..].chunks_exact(12).map(|gap| Branch {
-        start: Generation(u32_at(gap, 0)),
-        from: Version(u64_at(gap, 4)),
-    });
-    let used = branches.take_while(|branch| branch.start.0 != 0);
-    let epochs = Epochs::new(top, used)
-        .filter(|epochs| epochs.branches().all(|branch| branch.start <= Generation::LAST));
-    match (kind, epochs) {
-        (0, _) => Ok(View::Epoch(top)),
-        (2, Some(epochs)) => Ok(View::Own(epochs)),
-        (4, Some(epochs)) => Ok(View::Base(epochs)),
-        _ => Err(FrameError::Value),
-    }
-}
-
-/// Writes the checksums of a span's blocks. Returns their length in bytes, or `None` if the span is out of range.
-fn put_crcs(to: &mut [u8], span: &Span, crcs: &Crcs) -> Option<usize> {
-    let (first, count) = (usize::from(span.first), usize::from(span.count));
-    for (n, crc) in crcs.get(first..first + count)?.iter().enumerate() {
-        put(to, 4 * n, &crc.to_le_bytes());
-    }
-    Some(4 * count)
-}
-
-fn crcs_at(from: &[u8], first: u8, count: u8) -> Crcs {
-    let mut crcs = Crcs::default();
-    for n in 0..usize::from(count) {
-        crcs[usize::from(first) + n] = u32_at(from, 4 * n);
-    }
-    crcs
-}
-
-/// Encodes an image: version, three masks, two bytes reserved for a digest's `bad` mask, and checksums.
-fn put_image(to: &mut [u8], image: &ExtentImage) {
-    put(to, 0, &image.version.0.to_le_bytes());
-    put(to, 8, &image.valid.to_le_bytes());
-    put(to, 10, &image.zero.to_le_bytes());
-    put(to, 12, &image.lost.to_le_bytes());
-    put(to, 14, &[0; 2]);
-    for (n, crc) in image.crcs.iter().enumerate() {
-        put(to, 16 + 4 * n, &crc.to_le_bytes());
-    }
-}
-
-fn image_at(from: &[u8]) -> ExtentImage {
-    let mut image = ExtentImage {
-        version: Version(u64_at(from, 0)),
-        valid: u16_at(from, 8),
-        zero: u16_at(from, 10),
-        lost: u16_at(from, 12),
-        ..ExtentImage::default()
-    };
-    for (n, crc) in image.crcs.iter_mut().enumerate() {
-        *crc = u32_at(from, 16 + 4 * n);
-    }
-    image
 }
 
 #[cfg(test)]

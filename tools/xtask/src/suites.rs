@@ -152,6 +152,7 @@ pub(crate) const SUITES: &[Suite] = &[
             "unibody-tests::sim cluster_",
             "unibody-tests::sim model::",
             "unibody-tests::sim node_",
+            "unibody-tests::sim rebuilds::",
         ],
         needs: &[],
         environment: &[("UNIBODY_SEEDS", "50")],

@@ -106,7 +106,10 @@ fn least_role(method: &str, path: &str) -> usize {
             ["users" | "tokens" | "standbys", ..]
             | ["backups", "repositories", ..]
             | ["live", _]
-            | [.., "attach" | "restoring" | "arrival" | "placement" | "probe"],
+            | [
+                ..,
+                "attach" | "restoring" | "arrival" | "forecast" | "placement" | "probe",
+            ],
         ) => 3,
         (
             _,

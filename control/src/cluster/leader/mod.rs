@@ -28,7 +28,8 @@ use std::time::{Duration, Instant};
 use events::Recorded;
 use failover::{Action, VmFacts};
 pub(crate) use reports::{DiskReport, Reports, older_copies, out_for};
-use unibody_state::planner::{NodeHealth, ObservedState, early, evacuate};
+use unibody_state::planner::evacuate::{self, early};
+use unibody_state::planner::{NodeHealth, ObservedState};
 use unibody_state::{Command, Disk, NodeId, Refused, State};
 
 use super::COMMANDS_PER_ENTRY;

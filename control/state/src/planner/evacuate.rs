@@ -11,16 +11,18 @@
 //! resynced if the disk returns. A disk that failed on a node that answers is forgotten once it is empty. The disks of
 //! a lost node are kept in the state until the node returns, and those of a drained node until the draining ends.
 
+pub mod early;
+
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use unibody_dataplane::columns::HomeState;
 
 use super::balance::DiskUsage;
-use super::{NodeHealth, ObservedState, Placer, early, older, placer};
+use super::{NodeHealth, ObservedState, Placer, older, placer};
 use crate::{Command, Disk, Replica, ReplicaState, State, Volume};
 
 /// Most replicas that start to move in one round.
-pub(super) const MOVES_MAX: usize = 512;
+const MOVES_MAX: usize = 512;
 /// Most chunks in a command that moves no replicas.
 const CHUNKS_MAX: usize = 4096;
 
@@ -130,7 +132,7 @@ pub fn can_evacuate(state: &State, disk: Disk, online: &BTreeSet<Disk>, usage: &
 
 /// Plans the next steps to empty a disk that is being removed or is lost. `after`: the state after all commands so far,
 /// which is updated.
-pub(super) fn empty_disk(
+fn empty_disk(
     after: &mut Cow<'_, State>,
     disk: Disk,
     observed: &ObservedState,
@@ -211,7 +213,7 @@ fn move_stale(
 }
 
 /// Calls `command` for each volume that has a replica on the disk. Returns the commands, and applies them to `after`.
-pub(super) fn for_each_volume(
+fn for_each_volume(
     after: &mut Cow<'_, State>,
     disk: Disk,
     mut command: impl FnMut(&State, &str, &Volume) -> Option<Command>,
@@ -225,7 +227,7 @@ pub(super) fn for_each_volume(
 }
 
 /// Applies commands to `after`, and returns them.
-pub(super) fn applied(after: &mut Cow<'_, State>, commands: Vec<Command>) -> Vec<Command> {
+fn applied(after: &mut Cow<'_, State>, commands: Vec<Command>) -> Vec<Command> {
     for command in &commands {
         // A command that is refused here will also be refused when it is proposed, and is then planned again.
         after.to_mut().apply(command).ok();
@@ -234,7 +236,7 @@ pub(super) fn applied(after: &mut Cow<'_, State>, commands: Vec<Command>) -> Vec
 }
 
 /// Limits a list to the room that is left in this round, and subtracts it from `room`.
-pub(super) fn take_room<T>(mut to: Vec<T>, room: &mut usize) -> Vec<T> {
+fn take_room<T>(mut to: Vec<T>, room: &mut usize) -> Vec<T> {
     to.truncate(*room);
     *room -= to.len();
     to

@@ -7,7 +7,8 @@ use utoipa::ToSchema;
 
 use super::balance::{CROWDED, FULL};
 use super::columns::ColumnPlacer;
-use super::{ObservedState, Placer, early};
+use super::evacuate::early;
+use super::{ObservedState, Placer};
 use crate::{Command, Disk, LayoutCommand, NodeId, Replica, ReplicaState, State, Volume};
 
 /// The part of their time that the busiest disk or link is in use during a rebuild without guests. Measured in the rig.

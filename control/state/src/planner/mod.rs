@@ -13,7 +13,6 @@ pub mod balance;
 pub mod classes;
 pub mod columns;
 pub mod copies;
-pub mod early;
 pub mod evacuate;
 pub mod forecast;
 pub mod headroom;

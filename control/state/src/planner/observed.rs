@@ -28,7 +28,7 @@ pub struct ObservedState {
     pub online: BTreeSet<Disk>,
     /// Disks that are out of service according to their own node.
     pub missing: BTreeSet<Disk>,
-    /// Those of them that have been so for [`FAILED_AFTER`](super::early::FAILED_AFTER), and are not being opened.
+    /// Those of them that have been so for [`FAILED_AFTER`](super::evacuate::early::FAILED_AFTER), and are not being opened.
     pub failed: BTreeSet<Disk>,
     /// Disks that were failed or lost, and have just come into service again.
     pub returned: BTreeSet<Disk>,

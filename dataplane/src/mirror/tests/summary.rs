@@ -13,7 +13,7 @@ fn returned(records: u64, arena: &Arena) -> Scene {
     let mut scene = Scene::settled(arena);
     scene.config.config += 1;
     scene.config.stamp = Stamp {
-        config: scene.config.config as u32,
+        config: scene.config.config,
         digest: 1,
     };
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);

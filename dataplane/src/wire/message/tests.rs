@@ -9,6 +9,7 @@ use super::super::frame::{HEAD, Layout, Sequence};
 use super::super::handshake::SessionKey;
 use super::*;
 use crate::ids::EXTENT;
+use crate::replica::Crcs;
 use crate::store::layout::{SLOTS_MAX, chunk_capacity};
 
 const KEY: SessionKey = SessionKey([3; 32]);

@@ -7,6 +7,19 @@ use serde::Serialize;
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::planner::forecast::{self, Part};
 
+/// Shorter rebuilds are mostly their start and their end, seconds.
+pub(super) const COPYING_MIN: f64 = 5.0;
+
+/// The way of the drill's own volume from the failure to full redundancy.
+#[derive(Serialize)]
+pub(super) struct Rebuild {
+    pub(super) noticed_s: f64,
+    pub(super) decided_s: f64,
+    pub(super) copied_s: f64,
+    pub(super) bytes: u64,
+    pub(super) bound: Option<Bound>,
+}
+
 /// The disks of each chunk.
 pub(super) type Placement = Vec<Vec<String>>;
 

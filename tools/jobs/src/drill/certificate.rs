@@ -8,7 +8,7 @@ use unibody_client::status::HashStatus;
 use unibody_client::text::size;
 
 use super::Kind;
-use super::bound::Bound;
+use super::bound::{Bound, COPYING_MIN, Rebuild};
 use super::forecast::Forecast;
 use super::plan::Plan;
 use super::trips::{self, Trip};
@@ -20,8 +20,6 @@ pub const INTERRUPTED: u8 = 3;
 const LATENCY_MAX: f64 = 1.5;
 /// An idle rebuild has to reach this part of the bound.
 const SPEED_MIN: f64 = 0.8;
-/// Shorter rebuilds are mostly their start and their end, seconds.
-pub(super) const COPYING_MIN: f64 = 5.0;
 /// The rows that no drill judges.
 const EXPOSURE: &str = "exposure";
 const FORECAST: &str = "real failure";
@@ -173,16 +171,6 @@ pub(super) struct Hashed {
     pub(super) when: &'static str,
     #[serde(flatten)]
     pub(super) result: HashStatus,
-}
-
-/// The way of the drill's own volume from the failure to full redundancy.
-#[derive(Serialize)]
-pub(super) struct Rebuild {
-    pub(super) noticed_s: f64,
-    pub(super) decided_s: f64,
-    pub(super) copied_s: f64,
-    pub(super) bytes: u64,
-    pub(super) bound: Option<Bound>,
 }
 
 /// The bytes that a disk has read and written for the rebuild.

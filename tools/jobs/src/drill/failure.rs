@@ -13,8 +13,8 @@ use unibody_dataplane::ids::CHUNK;
 use unibody_state::Cut;
 use unibody_state::planner::forecast;
 
-use super::bound::{Coded, Placement, Rates, bound};
-use super::certificate::{DiskShare, Rebuild};
+use super::bound::{Coded, Placement, Rates, Rebuild, bound};
+use super::certificate::DiskShare;
 use super::forecast::Forecast;
 use super::session::Session;
 use super::{Kind, Machines};

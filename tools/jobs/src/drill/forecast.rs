@@ -5,8 +5,7 @@ use unibody_client::drills::DrillForecast;
 use unibody_client::text::{rough_time, size};
 use unibody_state::planner::forecast::Part;
 
-use super::bound::Rates;
-use super::certificate::{COPYING_MIN, Rebuild};
+use super::bound::{COPYING_MIN, Rates, Rebuild};
 use super::plan::Plan;
 
 /// A rebuild that has stayed below this part of its bound and of its owner's link was limited by its owner, or by its guests.

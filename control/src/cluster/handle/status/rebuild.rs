@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use unibody_client::api::DiskSummary;
 use unibody_client::rebuild::RebuildStatus;
+use unibody_state::planner::ObservedState;
 use unibody_state::planner::balance::FULL;
-use unibody_state::planner::{ObservedState, early};
+use unibody_state::planner::evacuate::early;
 use unibody_state::{Disk, ReplicaState, State};
 
 use crate::cluster::handle::ask::Reported;

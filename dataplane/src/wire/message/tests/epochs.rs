@@ -1,6 +1,7 @@
 //! The fields for snapshots: their bytes are frozen, and they survive a round trip.
 
-use crate::history::HEAD;
+use crate::history::{Branch, Epochs, HEAD};
+use crate::replica::Crcs;
 use crate::wire::message::*;
 
 const CHUNK: ChunkRef = ChunkRef {

@@ -61,7 +61,7 @@ impl Scene {
                 let clone = rig.clone_of(0);
                 let places = (0..CHUNK)
                     .step_by(UNIT as usize)
-                    .filter(|at| at / (4 * REGION as u64) % 2 == 0);
+                    .filter(|at| (at / (4 * REGION as u64)).is_multiple_of(2));
                 rig.write(clone, &rig.chunks(clone, Some(VICTIM)), places, UNIT);
                 continue;
             }

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::balance::{CROWDED, DiskUsage, FULL};
-use super::evacuate::{MOVES_MAX, applied, empty_disk, for_each_volume, take_room};
-use super::{ObservedState, columns, placer};
+use super::{MOVES_MAX, applied, empty_disk, for_each_volume, take_room};
+use crate::planner::balance::{CROWDED, DiskUsage, FULL};
+use crate::planner::{ObservedState, columns, placer};
 use crate::{Command, Disk, FORMAT_WITH_EARLY_REBUILDS, Replica, ReplicaState, State, Volume};
 
 /// A disk counts as failed after so long out of service. Its node has tried to open it three times by then, and copying begins within a
