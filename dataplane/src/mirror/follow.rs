@@ -158,7 +158,8 @@ impl Mirror {
                 }
                 slot.lost = ReplicaFault::No;
                 (slot.active, slot.clean, slot.flush_want) = (false, 0, None);
-                (slot.refused, slot.creating) = (false, false);
+                // A promotion that is still undecided here was for an older configuration, so it cannot commit any more.
+                (slot.refused, slot.creating, slot.pending) = (false, false, false);
             }
             _ => {}
         }

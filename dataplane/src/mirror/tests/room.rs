@@ -48,6 +48,28 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
     assert_eq!(states, [SlotState::Stale, SlotState::InSync]);
 }
 
+/// The leader gives up a failed disk by itself, and the owner may hear of that before the outcome of its own proposal.
+#[test]
+fn a_replica_that_became_stale_during_its_promotion_gets_no_write() {
+    let arena = Arena::new(1).unwrap();
+    let mut scene = Scene::equal_and_rebuilding(&arena);
+    scene.undecided = true;
+    scene.chunk(0).locked = 0;
+    scene.mirror.touch(0);
+    scene.pass(5_100, 6_000);
+    assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
+    scene.disk_goes(2);
+    scene.silent.push(VolumeDisk(1));
+    scene.submit(1, OpKind::Write, &arena);
+    scene.play();
+    assert_eq!(scene.done, []);
+    scene.config.config += 2;
+    scene.config.chunks.edit(0)[1].state = SlotState::Stale;
+    scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
+    scene.play();
+    assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
+}
+
 /// The rebuild only waits for its final flush when a write fails that only the new replica accepted.
 #[test]
 fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
