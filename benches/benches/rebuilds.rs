@@ -1,6 +1,6 @@
 //! Rebuilds a disk in virtual time, on 3, 8 and 24 nodes with four modelled disks each. Every run gives the same figures.
 //!
-//! `--quick` plays small scenes on three nodes: to see that it works. What the figures say: `benches/README.md`.
+//! Words such as `NVMe clones 24` choose rows. `--quick` plays small scenes on three nodes: to see that it works. What the figures say: `benches/README.md`.
 
 use unibody_tests::sim::meter::Kind;
 use unibody_tests::sim::meter::cluster::{Guests, Hardware, LINK, Scene, Workload};
@@ -11,6 +11,7 @@ fn main() {
         true => (&[3][..], 12, 8),
         false => (&[3, 8, 24][..], 1_000, 512),
     };
+    let words = Vec::from_iter(std::env::args().skip(1).filter(|word| !word.starts_with('-')));
     println!(
         "| disks | volumes | nodes | MiB/s | of the bound | beside idle guests | forecast / time | p99 of busy guests | MiB/s beside them |"
     );
@@ -25,6 +26,10 @@ fn main() {
             ("clones", Workload::Clones(volumes)),
         ] {
             for &nodes in sizes {
+                let row = format!("{disks} {name} {nodes}");
+                if !words.iter().all(|word| row.split(' ').any(|part| part == word)) {
+                    continue;
+                }
                 let hardware = Hardware {
                     nodes,
                     disks: 4,

@@ -67,3 +67,27 @@ impl Width {
         ((self.share() * all as f32) as u64).clamp(FLOOR / 32, FLOOR)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_are_earned_and_a_silent_disk_halves_them_until_none_is_left() {
+        let mut width = Width::default();
+        let mut tick = |now, ended, silence| {
+            let tick = Tick {
+                now,
+                ended,
+                silence,
+                disks: 24,
+                ..Tick::default()
+            };
+            width.tick(100, (1, 1), &tick)
+        };
+        assert_eq!([tick(0, 0, 0), tick(100, 1, 0), tick(200, 3, 0)], [1, 2, 5]);
+        let silent = [300, 400, 800, 1_300, 1_800].map(|now| tick(now, 0, SILENT_MS));
+        assert_eq!(silent, [3, 3, 2, 1, 0]);
+        assert_eq!([tick(3_700, 0, 0), tick(3_800, 0, 0)], [0, 1]);
+    }
+}
