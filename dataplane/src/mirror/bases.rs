@@ -13,7 +13,6 @@ use crate::replica::{ChunkRef, Reply, Request, Span, View};
 use super::chunk::{slots, slots_where};
 use super::edge_memory::{HEAD, TAIL};
 use super::piece::{Found, Piece, Stage};
-use super::read::FAR;
 use super::requests::Purpose;
 use super::{Effect, Mirror, OpError};
 
@@ -113,7 +112,7 @@ impl Mirror {
             let cost = (
                 disk.avoided_until > self.now,
                 self.disk_of_run(p) != Some(d),
-                disk.out + if disk.near { 0 } else { FAR },
+                disk.out + if disk.near { 0 } else { self.far_for(p) },
             );
             (disk.sealed && !there.lost).then_some((cost, slot, d))
         });

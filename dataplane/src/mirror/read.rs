@@ -2,7 +2,7 @@
 //! replicas must confirm the generation afterwards.
 
 use crate::geometry::follows_in_run;
-use crate::ids::{BLOCK, BlockMask, block_mask};
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, block_mask};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Span};
 
@@ -14,6 +14,8 @@ use super::{Effect, Mirror, OpError};
 /// A remote disk is read only when the local one has this many more outstanding requests. The network costs both nodes
 /// more than the disk access itself, and a disk handles dozens of requests concurrently.
 pub(super) const FAR: u32 = 32;
+/// The same for a large read. It is one request for each extent, but far fewer device operations.
+const FAR_IF_LARGE: u32 = 160;
 
 impl Mirror {
     #[inline(never)]
@@ -32,7 +34,7 @@ impl Mirror {
         let disk_of = |slot: u8| self.chunks[c as usize].slots[usize::from(slot)].disk;
         let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
         let same = self.disk_of_run(p).and_then(slot_on);
-        let Some(slot) = same.or_else(|| self.least_loaded(c, candidates)) else {
+        let Some(slot) = same.or_else(|| self.least_loaded_with(c, candidates, self.far_for(p))) else {
             if self.chunks[c as usize].all_asked(tried) && !self.compare_first(p) {
                 self.finish(p, Some(OpError::Io), out);
             }
@@ -111,13 +113,29 @@ impl Mirror {
 
     /// The candidate whose disk has the fewest outstanding requests.
     #[inline]
-    pub(super) fn least_loaded(&self, c: u32, mut candidates: u8) -> Option<u8> {
+    pub(super) fn least_loaded(&self, c: u32, candidates: u8) -> Option<u8> {
+        self.least_loaded_with(c, candidates, FAR)
+    }
+
+    /// The requests that the network counts for, in the choice of a replica for this piece.
+    #[inline]
+    pub(super) fn far_for(&self, p: u32) -> u32 {
+        let op = &self.ops[self.pieces[p].op as usize];
+        if op.end - op.first > BLOCKS_PER_EXTENT as u64 {
+            FAR_IF_LARGE
+        } else {
+            FAR
+        }
+    }
+
+    #[inline]
+    fn least_loaded_with(&self, c: u32, mut candidates: u8, far: u32) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
             let slot = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
             let disk = &self.disks[usize::from(self.chunks[c as usize].slots[usize::from(slot)].disk)];
-            let load = disk.out + disk.direct + if disk.near { 0 } else { FAR };
+            let load = disk.out + disk.direct + if disk.near { 0 } else { far };
             if best.is_none_or(|(least, _)| load < least) {
                 best = Some((load, slot));
             }
