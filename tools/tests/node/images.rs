@@ -1,6 +1,7 @@
 //! Imports disk images to volumes and exports them. `qemu-img` and the programs of libnbd check the results.
 
 mod forms;
+mod nbd;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -411,7 +412,7 @@ fn nbd_clients_can_use_a_volume() {
         .unwrap();
     client.read_to_end(&mut answers).unwrap();
     assert_eq!(answers[28..], [&[0x67, 0x44, 0x66, 0x98][..], &[0; 12]].concat());
-    // The commands are a write longer than a slot, a FUA write, a zeroing and a discard.
+    // The commands are a long write, a FUA write, a zeroing and a discard.
     let commands = [
         "write -P 5 0 30M",
         "write -f -P 6 512 1k",

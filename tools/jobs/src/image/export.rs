@@ -14,7 +14,7 @@ use super::copy::Exportable;
 use super::far::Far;
 use super::{Format, NO_QEMU_IMG, VOLUME, convert, copy, qemu_img};
 use crate::allocation::Allocation;
-use crate::caller::{Caller, Event, NOTICED, is_readable};
+use crate::caller::{Caller, Event};
 use crate::nbd::{self, Offer};
 use crate::snapshot_reader::Reader;
 
@@ -206,17 +206,7 @@ impl ServeNbd {
         std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
         let uri = format!("nbd+unix:///{}?socket={}", self.name, whole_path(path)?.display());
         caller.report(Event::Serving(uri));
-        while !caller.has_cancelled() {
-            if is_readable(&listener, NOTICED)? {
-                let (client, _) = listener.accept()?;
-                match nbd::serve(&client, &mut volume, &offer, caller) {
-                    // After an error of one client, the server accepts the next.
-                    Err(error) if nbd::is_of_client(&error) => caller.warn(format!("{error:#}")),
-                    served => served?,
-                }
-            }
-        }
-        Ok(())
+        nbd::serve_all(&listener, &mut volume, &offer, caller)
     }
 }
 
