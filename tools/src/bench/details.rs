@@ -128,6 +128,10 @@ pub(super) struct Details {
     pub(super) read_back: Option<u64>,
     /// The reads of a verified mix are not checked, since their blocks may never have been written.
     pub(super) reads_blindly: bool,
+    /// Each write ends only with a flush, as Linux does it for `O_SYNC` on a virtio disk.
+    pub(super) is_synchronous: bool,
+    /// A full queue gets further requests only once so many are answered. Zero: at once.
+    pub(super) refill: usize,
     /// A flush ends each pass.
     pub(super) flushes_at_end: bool,
 }

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, ensure};
 use unibody_jobs::load::work::Pattern;
 
 use super::details::Details;
 use super::options::{JOBS_MAX, Job, Section, has_no_effect};
+
+/// Most includes of a file, with those of the included ones.
+const INCLUDES_MAX: usize = 4 * JOBS_MAX;
 
 /// A job file.
 #[derive(Debug, Default)]
@@ -64,19 +67,58 @@ fn typing_error(section: &Section, key: &str, value: &str) -> Option<&'static st
     }
 }
 
+/// A line without its comment.
+fn content(line: &str) -> &str {
+    line.split([';', '#']).next().unwrap_or_default().trim()
+}
+
+/// The lines of a file, with those of other files in place of each `include`.
+#[derive(Default)]
+struct Lines {
+    text: String,
+    /// The file and the number of each.
+    places: Vec<String>,
+    files: usize,
+}
+
+impl Lines {
+    fn add(&mut self, path: &Path) -> Result<()> {
+        let text = unibody_client::text::read_file(path)?.replace("\r\n", "\n");
+        for (number, line) in (1..).zip(text.split(['\n', '\r'])) {
+            let place = format!("{}:{number}", path.display());
+            let Some(("include", name)) = content(line).split_once([' ', '\t']) else {
+                self.text.extend([line, "\n"]);
+                self.places.push(place);
+                continue;
+            };
+            self.files += 1;
+            ensure!(
+                self.files <= INCLUDES_MAX,
+                "{place}: there are more than {INCLUDES_MAX} includes: does a file include itself?"
+            );
+            let name = expand(name.trim()).map_err(|why| anyhow!("{place}: {why}"))?;
+            // As in fio, a file beside this one is taken if the working directory has none.
+            let beside = path.with_file_name(&name);
+            let other = Some(Path::new(&name))
+                .filter(|name| name.exists())
+                .unwrap_or(&beside);
+            ensure!(other.is_file(), "{place}: there is no file {}", other.display());
+            self.add(other)?;
+        }
+        Ok(())
+    }
+}
+
 /// Reads a job file.
 pub(crate) fn read(path: &Path) -> Result<JobFile> {
-    let text = unibody_client::text::read_file(path)?;
-    match parse(&text) {
-        Ok(file) => Ok(file),
-        Err(errors) => {
-            let lines: Vec<_> = errors
-                .iter()
-                .map(|(line, why)| format!("{}:{line}: {why}", path.display()))
-                .collect();
-            bail!("nothing was run:\n{}", lines.join("\n"))
-        }
-    }
+    let mut lines = Lines::default();
+    lines.add(path)?;
+    parse(&lines.text).map_err(|errors| {
+        let errors = errors
+            .iter()
+            .map(|(line, why)| format!("{}: {why}", lines.places[line - 1]));
+        anyhow!("nothing was run:\n{}", Vec::from_iter(errors).join("\n"))
+    })
 }
 
 /// Returns the errors with their lines, if there are any.
@@ -87,7 +129,7 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
     let mut sections: Vec<(usize, Section)> = Vec::new();
     let mut is_global = None;
     for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
-        let line = line.split([';', '#']).next().unwrap_or_default().trim();
+        let line = content(line);
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             // To fio, [global2] is global too, and [Global] is a job.
             is_global = Some(name.starts_with("global"));
@@ -160,6 +202,8 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
             let (theirs, ours) = (&other.work, &job.work);
             let plain = Details {
                 read_back: other.details.read_back,
+                is_synchronous: other.details.is_synchronous,
+                refill: other.details.refill,
                 ..Details::default()
             };
             theirs.is_verified
@@ -250,6 +294,36 @@ mod tests {
                 (&file.ignored[..], &*file.global["bs"]),
                 (&["thread".to_owned()][..], "8K")
             );
+        }
+    }
+
+    #[test]
+    fn included_files_are_read_in_place_and_named_in_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |included: &str| {
+            std::fs::write(
+                dir.path().join("a.fio"),
+                "[a]\nbs=8k\ninclude b.fio # more\nsync=dsync\n",
+            )
+            .unwrap();
+            std::fs::write(dir.path().join("b.fio"), included).unwrap();
+            read(&dir.path().join("a.fio")).map_err(|error| format!("{error:#}"))
+        };
+        let job = read("ioengine=libaio\r\nbs=16k\r\niodepth=16\r\niodepth_low=4\r\nsync=0")
+            .unwrap()
+            .jobs
+            .remove(0);
+        assert_eq!(
+            (job.work.bs, job.details.refill, job.details.is_synchronous),
+            (16_384, 12, true)
+        );
+        for (included, words) in [
+            ("\nrw=up", "b.fio:2: rw=up"),
+            ("include c.fio", "b.fio:1: there is no file"),
+            ("include a.fio", "include itself"),
+        ] {
+            let error = read(included).unwrap_err();
+            assert!(error.contains(words), "{error}");
         }
     }
 

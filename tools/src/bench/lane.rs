@@ -34,6 +34,8 @@ pub(super) struct Request {
     pub(super) began: Instant,
     /// What it reads is checked.
     pub(super) is_checked: bool,
+    /// A flush follows, and counts as a part of it.
+    pub(super) is_synchronous: bool,
 }
 
 impl Request {
@@ -44,6 +46,7 @@ impl Request {
             len: 0,
             began,
             is_checked: false,
+            is_synchronous: false,
         }
     }
 }
@@ -120,9 +123,15 @@ impl Stream {
         self.until.is_some_and(|until| now >= until)
     }
 
-    /// Counts a request that has succeeded.
+    /// The time that it has measured. As in fio, that includes the wait for its last requests.
+    pub(super) fn elapsed(&self) -> Duration {
+        let until = self.until.filter(|_| self.open_lanes > 0);
+        until.map_or(self.last_answer, |until| until.max(self.last_answer)) - self.from
+    }
+
+    /// Counts a request that has succeeded, also if its time has ended meanwhile.
     pub(super) fn count(&mut self, request: &Request, now: Instant) {
-        if now >= self.from && !self.is_over(now) {
+        if now >= self.from {
             let side = match request.kind {
                 Kind::Read => &mut self.report.read,
                 Kind::Write => &mut self.report.write,
@@ -225,6 +234,8 @@ pub(super) struct Lane {
     /// Writes that are not read back yet.
     written: VecDeque<(u64, u64)>,
     step: Step,
+    /// It has filled its queue, and waits for [`Details::refill`] answers.
+    is_full: bool,
 }
 
 impl Lane {
@@ -264,6 +275,7 @@ impl Lane {
             },
             written: VecDeque::new(),
             step: Step::Go,
+            is_full: false,
         }
     }
 
@@ -274,6 +286,15 @@ impl Lane {
 
     /// The next request, if one is due. The caller has a tag for it.
     pub(super) fn next(&mut self, stream: &mut Stream, now: Instant) -> Option<Request> {
+        if self.is_full && self.idle.len() < stream.load.details.refill {
+            return None;
+        }
+        let request = self.next_step(stream, now);
+        self.is_full = request.is_some() && self.idle.len() == 1;
+        request
+    }
+
+    fn next_step(&mut self, stream: &mut Stream, now: Instant) -> Option<Request> {
         loop {
             if std::mem::take(&mut self.owes_flush) {
                 return Some(Request::flush(now));
@@ -309,6 +330,7 @@ impl Lane {
                             len,
                             began: now,
                             is_checked: true,
+                            is_synchronous: false,
                         });
                     }
                     None => Step::Go,
@@ -377,6 +399,7 @@ impl Lane {
             len,
             began,
             is_checked: kind == Kind::Read && work.is_verified && !details.reads_blindly,
+            is_synchronous: kind == Kind::Write && details.is_synchronous,
         })
     }
 }
@@ -384,6 +407,45 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_that_ends_after_the_runtime_counts_and_extends_it() {
+        let (now, seconds) = (Instant::now(), Duration::from_secs);
+        let mut stream = Stream::new(&Load::default(), 1, now);
+        (stream.load.work.ramp, stream.load.work.length) = (Duration::ZERO, Length::Time(seconds(6)));
+        stream.begin(now);
+        stream.count(&Request::flush(now + seconds(2)), now + seconds(3));
+        assert_eq!(stream.elapsed(), seconds(6));
+        stream.count(&Request::flush(now + seconds(3)), now + seconds(10));
+        assert_eq!(
+            (stream.elapsed(), stream.report.sync.latency.max),
+            (seconds(10), 7_000_000_000)
+        );
+    }
+
+    #[test]
+    fn a_full_queue_is_refilled_only_after_a_batch_of_answers() {
+        let (now, mut load) = (Instant::now(), Load::default());
+        (load.work.depth, load.work.bs, load.details.refill) = (4, 4096, 3);
+        let range = Range {
+            offset: 0,
+            size: 1 << 20,
+            is_last: true,
+        };
+        let (mut stream, mut lane) = (Stream::new(&load, 1, now), Lane::new(0, &load, range, (0, 1), 0));
+        let made = [4, 1, 1, 1].map(|answers| {
+            lane.idle.extend(vec![(0, 0); answers]);
+            std::iter::from_fn(|| {
+                lane.idle
+                    .last()
+                    .copied()
+                    .and_then(|_| lane.next(&mut stream, now))
+                    .and_then(|_| lane.idle.pop())
+            })
+            .count()
+        });
+        assert_eq!(made, [4, 0, 0, 3]);
+    }
 
     #[test]
     fn a_stream_rests_only_until_one_of_its_directions_is_due() {

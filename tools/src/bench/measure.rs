@@ -1,5 +1,6 @@
 //! Runs loads at the same time, on one polling thread, and measures each.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -310,7 +311,12 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
             now = Instant::now();
             answered = true;
             for &(tag, result) in &done {
-                let flight = &queue.flights[tag];
+                let flight = &mut queue.flights[tag];
+                if std::mem::take(&mut flight.request.is_synchronous) && result >= 0 {
+                    queue.client.flush(tag);
+                    queue.in_flight += 1;
+                    continue;
+                }
                 let lane = &mut lanes[flight.lane];
                 let stream = &mut streams[lane.stream];
                 lane.idle.push((number, tag));
@@ -363,15 +369,19 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
     }
     bar.end();
     // A job whose time has ended has not made its last flush yet.
-    let is_owed = lanes
+    let owing = lanes
         .iter()
-        .any(|lane| lane.owes_last_flush && !streams[lane.stream].load.details.is_null);
-    for queue in queues.iter_mut().filter(|_| plan.ends_with_flush || is_owed) {
+        .filter(|lane| lane.owes_last_flush && !streams[lane.stream].load.details.is_null);
+    let mut owing = BTreeSet::from_iter(owing.map(|lane| lane.stream));
+    owing.extend(plan.ends_with_flush.then_some(0));
+    let began = Instant::now();
+    for queue in queues.iter_mut().filter(|_| !owing.is_empty()) {
         queue.client.flush(0);
         queue.client.finish(1)?;
-        if plan.ends_with_flush {
-            streams[0].last_answer = Instant::now();
-        }
+    }
+    for stream in owing {
+        let stream = &mut streams[stream];
+        stream.last_answer = stream.from + stream.elapsed() + began.elapsed();
     }
     let (before, after) = (before.unwrap_or_default(), usages());
     let [server, own] = [0, 1].map(|of| {
@@ -379,19 +389,13 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
             .zip(after[of])
             .map(|(before, after)| after.since(before))
     });
-    let reports = streams.into_iter().map(|stream| {
-        let end = stream
-            .until
-            .filter(|_| stream.open_lanes > 0)
-            .unwrap_or(stream.last_answer);
-        Report {
-            elapsed: end - stream.from,
-            server,
-            own,
-            polls,
-            polls_empty,
-            ..stream.report
-        }
+    let reports = streams.into_iter().map(|stream| Report {
+        elapsed: stream.elapsed(),
+        server,
+        own,
+        polls,
+        polls_empty,
+        ..stream.report
     });
     Ok(reports.collect())
 }

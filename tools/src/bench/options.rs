@@ -52,7 +52,8 @@ const NO_EFFECT: &str = "\
     prio prioclass priohint cmdprio cmdprio_class cmdprio_percentage cmdprio_bssplit cmdprio_hint refill_buffers \
     scramble_buffers buffer_compress_percentage buffer_compress_chunk dedupe_mode dedupe_global dedupe_percentage \
     dedupe_working_set_percentage verify_fatal verify_dump verify_async verify_interval verify_pattern \
-    verify_state_save verify_write_sequence";
+    verify_state_save verify_write_sequence iodepth_batch iodepth_batch_submit iodepth_batch_complete_max force_async \
+    nonvectored gtod_cpu significant_figures uri clientname clustername pool rbdname libblkio_driver libblkio_path";
 /// Engines with which fio has one request in flight.
 const SYNCHRONOUS: &str = "psync sync vsync pvsync pvsync2 mmap splice sg gfapi libpmem dev-dax pmemblk";
 /// Engines with which it has `iodepth`.
@@ -101,6 +102,8 @@ pub(super) struct Section {
     flushes_at_end: [bool; 2],
     skips_read_back: bool,
     backlog: u64,
+    /// `iodepth_batch_complete_min` and `iodepth_low`.
+    batch: (usize, usize),
     criterion: Option<Criterion>,
     /// `ss_dur`, `ss_ramp` and `ss_interval`.
     steady: [Duration; 3],
@@ -148,6 +151,13 @@ impl Section {
             }
             "ba" | "blockalign" => by_kind(&mut details.align, value, |text| request(text).map(Some))?,
             "iodepth" => work.depth = number(value, 1..=DEPTH_MAX)? as usize,
+            "iodepth_batch_complete_min" | "iodepth_batch_complete" => {
+                self.batch.0 = number(value, 0..=DEPTH_MAX)? as usize
+            }
+            "iodepth_low" => self.batch.1 = number(value, 0..=DEPTH_MAX)? as usize,
+            "sync" if matches!(value, "none" | "sync" | "dsync") => details.is_synchronous = value != "none",
+            "sync" => details.is_synchronous = flag(value)?,
+            "nrfiles" if value == "1" => {}
             "numjobs" => self.job.copies = number(value, 1..=JOBS_MAX as u64)? as u16,
             "size" => work.size = Some(size(value)?).filter(|size| *size != Size::Bytes(0)),
             "filesize" => self.file_size = Some(bytes(value)?),
@@ -358,6 +368,13 @@ impl Section {
                 "as in fio, iodepth is 1 with a synchronous engine such as the default: add ioengine=libaio",
             );
         }
+        let drained = if self.batch.1 == 0 {
+            0
+        } else {
+            work.depth.saturating_sub(self.batch.1)
+        };
+        let refill = drained.max(self.batch.0).min(work.depth);
+        details.refill = if refill > 1 { refill } else { 0 };
         if details.is_null {
             notices.push("as in fio, ioengine=null, /dev/null and /dev/zero reach no disk");
             work.is_verified = false;

@@ -158,6 +158,8 @@ fn jobs_make_as_many_requests_as_those_of_fio_and_write_the_same_sectors() {
         "rw=randwrite size=1m verify=md5",
         "rw=write size=256k verify=crc32c verify_backlog=8 loops=2",
         "rw=write size=1m ioengine=null",
+        "rw=write size=256k sync=1",
+        "rw=randwrite size=1m ioengine=libaio iodepth=16 iodepth_batch_submit=16 iodepth_batch_complete_min=8 iodepth_low=4",
         "rw=write bs=4k,32k size=1m loops=3 timeout=60",
         "rw=write size=1m io_size=100k loops=2 end_fsync=1",
         "rw=write size=64k io_size=1m",
@@ -247,5 +249,27 @@ fn at_a_fixed_rate_latency_counts_from_when_a_request_was_due() {
     assert!(
         report["jobs"][0]["write"]["clat_ns"]["max"].as_u64() >= Some(950_000_000),
         "{report}"
+    );
+}
+
+#[test]
+fn a_request_that_outlasts_the_runtime_is_counted_and_a_synchronous_write_is_flushed() {
+    let place = Place::new();
+    let (node, socket) = node(&place, &["--faults"]);
+    let run = |options: &str| {
+        std::fs::write(place.path("job.fio"), format!("[a]\nrw=write\n{options}\n")).unwrap();
+        run_job(&place, &socket)["jobs"][0]["write"].take()
+    };
+    assert_eq!(run("size=40k\nsync=1")["total_ios"], 10);
+    node.wait("each write is flushed", |status| {
+        status["volumes"][0]["counters"]["flushes"] == 10
+    });
+    node.run(&["disk", "fault", "mem0", "delay=600"]);
+    let stalled = run("time_based\nruntime=300ms");
+    assert!(
+        stalled["total_ios"] == 1
+            && stalled["runtime"].as_u64() >= Some(600)
+            && stalled["lat_ns"]["max"].as_u64() >= Some(600_000_000),
+        "{stalled}"
     );
 }
