@@ -181,10 +181,22 @@ pub struct VolumeSummary {
     pub vm: Option<String>,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// Its home, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<HomeStatus>,
     /// The status that the owner reports, or what the control state knows if no owner answers. The stream of changes
     /// has only what the control state knows.
     #[serde(flatten)]
     pub volume: VolumeStatus,
+}
+
+/// The node whose flash disks should have one copy of a volume or a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HomeStatus {
+    /// The name of the node.
+    pub node: String,
+    /// The part of the chunks that has a copy there, rounded down. A clone's base is not counted.
+    pub percent: u64,
 }
 
 /// A VM.
@@ -198,6 +210,9 @@ pub struct VmSummary {
     pub memory: u64,
     /// The volumes of the VM.
     pub volumes: Vec<String>,
+    /// Its home, if it has one. The percentage is current only in the status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<HomeStatus>,
     /// `running`, `paused`, `starting`, `stopping`, `stopped`, `waiting` if it has no node, or `unknown` if its node
     /// does not answer. In the stream of changes a running VM is `starting`, because the stream does not ask the nodes.
     pub state: String,
@@ -430,8 +445,8 @@ pub struct NewVolume {
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
-    /// The node that will use the volume. The volume is attached to this node, whose own disks get one copy if they
-    /// have room.
+    /// The node that will use the volume. The volume is attached to this node, which becomes its home: its flash disks get
+    /// one copy if they have room.
     #[serde(default)]
     pub near: Option<String>,
     /// It is about to be filled. Until `/v1/volumes/{name}/finish`, it shows as unfinished, and gets no VM and no snapshot.

@@ -1,5 +1,7 @@
 //! The requests for snapshots and clones, and their answers. The control socket and the API use the same ones.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use unibody_state::{Keep, Named, Point, Schedule};
 use utoipa::ToSchema;
@@ -88,6 +90,9 @@ pub struct NewClones {
     /// Make them read-only, and delete them after so many seconds, once nobody uses them.
     #[serde(default)]
     pub seconds: Option<u32>,
+    /// For some of the names, the node whose disks should have one copy. Nodes before control format 25 refuse it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub near: BTreeMap<String, String>,
 }
 
 /// The snapshots of a VM or a volume.

@@ -526,6 +526,26 @@ impl Target {
             names,
             snapshot: snapshot.map(str::to_owned),
             seconds,
+            near: Default::default(),
+        };
+        self.ask(Kind::Volume, volume, Action::Clone(new))
+    }
+
+    /// Makes clones that stay, each with its name and its home.
+    pub fn clone_to_homes(
+        &self,
+        volume: &str,
+        clones: &[(&String, Option<&String>)],
+        snapshot: Option<&str>,
+    ) -> Result<()> {
+        let near = clones
+            .iter()
+            .filter_map(|&(name, home)| Some((name.clone(), home?.clone())));
+        let new = NewClones {
+            names: clones.iter().map(|&(name, _)| name.clone()).collect(),
+            snapshot: snapshot.map(str::to_owned),
+            seconds: None,
+            near: near.collect(),
         };
         self.ask(Kind::Volume, volume, Action::Clone(new))
     }

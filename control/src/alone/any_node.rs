@@ -54,6 +54,7 @@ impl AnyNode for Handle {
         count: u32,
         copies: u32,
         class: Option<&str>,
+        _: Option<NodeId>,
     ) -> Result<Vec<Vec<DiskUuid>>, Failed> {
         let class = class.map(str::to_owned);
         Ok(self.call(move |node| node.plan(count, copies, class.as_deref()))?)

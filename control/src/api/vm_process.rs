@@ -367,6 +367,7 @@ pub(super) async fn insert_image(
         names: vec![volume.clone()],
         snapshot: None,
         seconds: Some(MEDIUM_SECONDS),
+        near: Default::default(),
     });
     let clone = SnapshotRequest {
         kind: Kind::Volume,

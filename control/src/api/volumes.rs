@@ -47,7 +47,11 @@ pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<N
             chunks,
         };
         match api
-            .propose_raw(layout.around(create).unfinished_if(new.unfinished))
+            .propose_raw(
+                layout
+                    .with_home(create, planner::homes::of_new(state, near))
+                    .unfinished_if(new.unfinished),
+            )
             .await?
         {
             Err(Refused::Placement { .. }) if attempt < PLAN_ATTEMPTS_MAX => continue,
@@ -55,6 +59,8 @@ pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<N
         }
         let (view, _) = api.view().await;
         let created = view.state.volumes.get(&new.name);
+        // Whoever fills a volume attaches it, and must not depend on its home.
+        let near = near.filter(|_| !new.unfinished);
         if let (Some(node), Some(volume)) = (near, created.filter(|volume| volume.instance == instance)) {
             let attach = Command::Attach {
                 name: new.name.clone(),
@@ -117,7 +123,7 @@ pub(super) async fn resize_volume(
         more,
         volume.mirror,
         planner::classes::of_mirrors(state, volume, volume.mirror),
-        None,
+        volume.home,
     )
     .await?;
     let resize = Command::ResizeVolume {

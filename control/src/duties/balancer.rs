@@ -1,11 +1,12 @@
-//! On the leader: measures the load of all nodes each minute, and carries out what `planner::load` wants. Only the leader
-//! keeps the measurements, so a new one waits for some minutes.
+//! On the leader: measures the load of all nodes each minute, and carries out what `planner::load` and `planner::homes` want.
+//! Only the leader keeps the measurements, so a new one waits for some minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use unibody_client::usage::{NodeUsage, Usage};
+use unibody_state::planner::homes::Stays;
 use unibody_state::planner::load::{Balancer, MINUTES, Minute, NodeLoad, Plan};
 use unibody_state::{
     Balancing, Command, EventKind, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, State,
@@ -20,8 +21,10 @@ use crate::failure::name_of;
 const MINUTE: Duration = Duration::from_secs(60);
 /// Shortest time between two events about a trouble for which nothing moves.
 const ADVICE_INTERVAL: Duration = Duration::from_secs(3600);
-/// A VM's data follows it when it has stayed for so many seconds, and while it reads so many bytes a second.
-const FOLLOWS: (u64, u64) = (30 * 60, 1_000_000);
+/// A volume that reads so many bytes a second is brought home even if other replicas have to make room.
+const BUSY: u64 = 1_000_000;
+/// Most volumes that get a new home in a minute.
+const HOMES_MAX: usize = 256;
 
 /// The last measurements.
 pub(crate) type Minutes = tokio::sync::watch::Sender<Vec<Minute>>;
@@ -59,15 +62,11 @@ fn minute(state: &State, old: &Usage, new: &Usage) -> Minute {
         .collect()
 }
 
-/// The volumes whose data should follow their VMs.
-fn followers(state: &State, old: &Usage, new: &Usage, now: u64) -> BTreeSet<String> {
+/// The busy volumes of VMs that run at home.
+fn followers(state: &State, old: &Usage, new: &Usage) -> BTreeSet<String> {
     let mut volumes = BTreeSet::new();
     for vm in state.vms.values().filter(|_| state.balancing != Balancing::Off) {
-        let has_stayed = vm
-            .last_move
-            .as_ref()
-            .is_some_and(|last| now.abs_diff(last.order.at) >= FOLLOWS.0);
-        let Some(node) = vm.node.filter(|_| has_stayed).map(|node| name_of(state, node)) else {
+        let Some(node) = vm.node.map(|node| name_of(state, node)) else {
             continue;
         };
         let read = |usage: &Usage, volume: &str| {
@@ -82,9 +81,15 @@ fn followers(state: &State, old: &Usage, new: &Usage, now: u64) -> BTreeSet<Stri
         let is_read = |volume: &&String| {
             read(old, volume)
                 .zip(read(new, volume))
-                .is_some_and(|(old, new)| new > old + FOLLOWS.1 * MINUTE.as_secs())
+                .is_some_and(|(old, new)| new > old + BUSY * MINUTE.as_secs())
         };
-        volumes.extend(vm.spec.volumes.iter().filter(is_read).cloned());
+        let is_home = |name: &&String| {
+            state
+                .volumes
+                .get(*name)
+                .is_some_and(|volume| volume.home == vm.node)
+        };
+        volumes.extend(vm.spec.volumes.iter().filter(is_home).filter(is_read).cloned());
     }
     volumes
 }
@@ -169,7 +174,7 @@ async fn act(handle: &ClusterHandle, state: &State, plan: Plan, advised: &mut Op
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(handle: ClusterHandle, minutes: Minutes, reports: Arc<Reports>) {
-    let (mut last, mut advised) = (Usage::default(), None);
+    let (mut last, mut advised, mut stays) = (Usage::default(), None, Stays::default());
     loop {
         tokio::time::sleep(MINUTE).await;
         let state = Arc::clone(&handle.cluster.view().state);
@@ -189,11 +194,18 @@ pub(crate) async fn run(handle: ClusterHandle, minutes: Minutes, reports: Arc<Re
             minutes.push(minute(&state, &old, &last));
             minutes.drain(..minutes.len().saturating_sub(MINUTES));
         });
-        reports.set_followers(followers(&state, &old, &last, now()));
-        if is_active
-            && state.balancing != Balancing::Off
-            && let Ok(plan) = plan(&handle, &minutes, &state).await
-        {
+        reports.set_followers(followers(&state, &old, &last));
+        if !is_active || state.balancing == Balancing::Off {
+            stays = Stays::default();
+            continue;
+        }
+        for command in stays.pass(&state, 1).into_iter().take(HOMES_MAX) {
+            if handle.propose(command).await.is_err() {
+                // The next minute tries again.
+                break;
+            }
+        }
+        if let Ok(plan) = plan(&handle, &minutes, &state).await {
             act(&handle, &state, plan, &mut advised).await;
         }
     }

@@ -14,7 +14,7 @@ use snapshots::Surveyed;
 use unibody_client::api::Problem;
 use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{Command, Disk, EventKind, Named, Purpose, Refused, State};
+use unibody_state::{Command, Disk, EventKind, Named, NodeId, Purpose, Refused, State};
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +50,7 @@ pub(crate) trait AnyNode {
         count: u32,
         copies: u32,
         class: Option<&str>,
+        near: Option<NodeId>,
     ) -> Result<Vec<Vec<DiskUuid>>, Failed>;
     /// How full each disk that answers is, in percent.
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)>;

@@ -75,6 +75,8 @@ pub struct VolumeCounts {
     pub disks: BTreeMap<Disk, Load>,
     /// For each pair of disks, the number of chunks that have replicas on both. The lesser disk comes first.
     pub pairs: BTreeMap<(Disk, Disk), u32>,
+    /// For each node and disk, the replicas on the disk of the volumes whose home is the node.
+    pub by_home: BTreeMap<(NodeId, Disk), u32>,
 }
 
 /// The VMs on a node.
@@ -139,6 +141,9 @@ impl VolumeCounts {
                 add_if(&mut load.in_sync, slot.state == ReplicaState::InSync);
                 add_if(&mut load.refused, slot.no_space);
             });
+            if let Some(home) = volume.home {
+                update(&mut self.by_home, &(home, slot.disk), add_chunks);
+            }
             for other in &slots[at + 1..] {
                 let pair = (slot.disk.min(other.disk), slot.disk.max(other.disk));
                 update(&mut self.pairs, &pair, add_chunks);
@@ -201,8 +206,12 @@ impl Row for Arc<Volume> {
             let empty = Placement::default();
             let old = before.map_or(&empty, |volume| &*volume.chunks);
             let new = now.map_or(&empty, |volume| &*volume.chunks);
+            // With another home, the unchanged chunks count differently too.
+            let is_rehomed = before.is_some_and(|before| before.home != volume.home);
+            let steps = [(new, old), (new, &empty), (&empty, old)];
+            let steps = if is_rehomed { &steps[1..] } else { &steps[..1] };
             // Add before subtracting, so that no number goes below zero.
-            let changes = || new.changes(old);
+            let changes = || steps.iter().flat_map(|(new, old)| new.changes(old));
             for (slots, chunks) in changes().filter(|(_, chunks)| *chunks > 0) {
                 counts.add_chunks(name, volume, slots, chunks);
             }

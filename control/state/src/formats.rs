@@ -56,13 +56,15 @@ pub const FORMAT_WITH_ANCESTRY: u32 = 24;
 pub const FORMAT_WITH_DAMAGE: u32 = 24;
 /// The first format in which all owners wait for an old copy before they give up a block, so that a failed disk is rebuilt at once.
 pub const FORMAT_WITH_EARLY_REBUILDS: u32 = 24;
+/// The first format in which a volume can have a home.
+pub const FORMAT_WITH_HOMES: u32 = 25;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 24;
+pub const FORMAT: u32 = 25;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {
@@ -75,8 +77,11 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
-            Command::Unfinished(_)
-            | Command::Salvage(_, super::SalvageCommand::Damaged(_) | super::SalvageCommand::Finish) => {
+            Command::Layout(
+                super::LayoutCommand::Create { home: Some(_), .. } | super::LayoutCommand::Home { .. },
+            ) => FORMAT_WITH_HOMES,
+            Command::Unfinished(command) => command.format().max(FORMAT_WITH_DAMAGE),
+            Command::Salvage(_, super::SalvageCommand::Damaged(_) | super::SalvageCommand::Finish) => {
                 FORMAT_WITH_DAMAGE
             }
             Command::Vm(..) => FORMAT_WITH_GUESTS,

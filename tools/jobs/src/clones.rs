@@ -12,6 +12,7 @@ use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, VmSpec};
 
 use crate::caller::Caller;
 use crate::snapshot_reader::doubt;
+use crate::vm::homes::Homes;
 
 /// Most names that one command makes.
 const NAMES_MAX: u64 = 10_000;
@@ -245,9 +246,10 @@ fn vm(target: &Target, args: &Clones, new_tpm: bool, caller: &Caller) -> Result<
         }
         // Read-only volumes are in no snapshot of a VM.
         let snapshots: BTreeMap<_, _> = found.volumes.iter().map(|volume| (volume, snapshot)).collect();
+        let mut homes = Homes::of(&status);
         for (n, batch) in specs.chunks(BATCH).enumerate() {
             caller.check()?;
-            make_vms(target, original, batch, &snapshots, new_tpm)?;
+            make_vms(target, original, batch, &mut homes, &snapshots, new_tpm)?;
             caller.progress("clone", (n * BATCH + batch.len()) as u64, specs.len() as u64);
         }
         Ok(())
@@ -263,28 +265,31 @@ fn make_vms(
     target: &Target,
     original: &VmSpec,
     specs: &[VmSpec],
+    homes: &mut Homes,
     snapshots: &BTreeMap<&String, &str>,
     new_tpm: bool,
 ) -> Result<()> {
     let (mut defined, mut blank) = (0, BTreeSet::new());
+    let homes = Vec::from_iter(specs.iter().map(|spec| homes.choose(spec)));
     let mut make = || {
         for (n, volume) in original.volume_names().enumerate() {
-            let names = specs
-                .iter()
-                .filter_map(|spec| spec.volume_names().nth(n).cloned())
-                .collect();
+            let clones = specs.iter().zip(&homes);
+            let clones = Vec::from_iter(
+                clones.filter_map(|(spec, home)| Some((spec.volume_names().nth(n)?, home.as_ref()))),
+            );
             if !new_tpm || original.boot.tpm.as_ref() != Some(volume) {
-                target.clone_volume(volume, names, snapshots.get(volume).copied(), None)?;
+                target.clone_to_homes(volume, &clones, snapshots.get(volume).copied())?;
                 continue;
             }
             let like = target
                 .volume(volume)?
                 .with_context(|| format!("volume {volume} was deleted"))?;
-            for name in names {
+            for (name, home) in clones {
                 target.create_volume(
                     &NewVolume {
                         stripe_width: Some(1),
-                        ..NewVolume::new(&name, like.size, like.mirror)
+                        near: home.cloned(),
+                        ..NewVolume::new(name, like.size, like.mirror)
                     },
                     &Serving::default(),
                 )?;

@@ -168,7 +168,7 @@ pub(crate) struct CreateArgs {
     stripe_unit: u64,
     #[command(flatten)]
     serve: ServeArgs,
-    /// In a cluster: the node that will use it. Its disks get one copy if they have room.
+    /// In a cluster: the node that will use it. Its flash disks get one copy if they have room.
     #[arg(long, value_name = "NODE")]
     near: Option<String>,
     #[command(flatten)]

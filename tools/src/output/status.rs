@@ -389,6 +389,10 @@ fn vms_table(text: &mut Text, vms: &[VmSummary]) {
             vm.node.clone().unwrap_or_else(|| "-".into()),
             size(vm.memory),
             vm.volumes.join(" "),
+            vm.home
+                .as_ref()
+                .map(|home| format!("{} % on {}", home.percent, home.node))
+                .unwrap_or_default(),
             match vm.cut_off {
                 Some(_) => format!("{}, cut off", vm.state),
                 None if vm.standby => format!("{}, standby", vm.state),
@@ -400,7 +404,7 @@ fn vms_table(text: &mut Text, vms: &[VmSummary]) {
         ]
     };
     let headings = [
-        "VM", "NODE", "MEMORY", "VOLUMES", "STATE", "NETWORK", "PORTS", "TAGS",
+        "VM", "NODE", "MEMORY", "VOLUMES", "HOME", "STATE", "NETWORK", "PORTS", "TAGS",
     ];
     text.table(&headings, vms.iter().map(row));
     let error = |vm: &VmSummary| Some(format!("{}: {}", vm.name, vm.error.as_ref()?));

@@ -8,6 +8,7 @@ pub(crate) mod fake_guest;
 mod fencing;
 mod filters;
 mod guest;
+mod homes;
 pub(crate) mod linux_life;
 mod load;
 pub(crate) mod moves;

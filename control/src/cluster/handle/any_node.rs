@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{Command, Disk, EventKind, Named, Purpose, SnapshotCommand, State};
+use unibody_state::{Command, Disk, EventKind, Named, NodeId, Purpose, SnapshotCommand, State};
 
 use super::ask::Reported;
 use super::volumes::{attach, check_unused};
@@ -113,9 +113,10 @@ impl AnyNode for ClusterNode {
         count: u32,
         copies: u32,
         class: Option<&str>,
+        near: Option<NodeId>,
     ) -> Result<Vec<Vec<DiskUuid>>, Failed> {
         let reported = self.reported(state);
-        Ok(room::plan_with(&reported, state, count, copies, class, None)?)
+        Ok(room::plan_with(&reported, state, count, copies, class, near)?)
     }
 
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {

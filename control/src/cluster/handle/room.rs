@@ -47,6 +47,8 @@ pub(crate) fn plan_with(
 ) -> Result<Vec<Vec<DiskUuid>>, Failure> {
     let mut report = DiskReport::default();
     report.update(state, reported);
+    // Otherwise the volume begins spread, and comes home as far as the stored data allows.
+    let near = near.filter(|&node| planner::homes::can_hold(state, &report.usage, node, count));
     let full = report.usage.full;
     let offline = state.disks.keys().filter(|disk| !report.online.contains(disk));
     let full_or_offline: BTreeSet<Disk> = full.iter().chain(offline).copied().collect();

@@ -8,9 +8,9 @@
 //!
 //! An owner cannot tell a move from a rebuild. So unfinished moves are cancelled while lost redundancy is being rebuilt.
 //!
-//! Moves to another class come first. A node by itself makes only those, and those of columns.
+//! Moves to another class come first, then those to a volume's home. A node by itself makes only the first, and those of columns.
 //!
-//! When nothing else is to do, data follows the VMs that have moved.
+//! When nothing else is to do, busy VMs trade replicas with others to come home on disks that have no room for homes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use unibody_dataplane::columns::{Home, HomeState};
 use unibody_dataplane::ids::CHUNK;
-use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns};
+use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns, homes};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
 
 /// The number of chunks that may always move at a time.
@@ -155,6 +155,9 @@ fn plan_within(
     }
     let room = window.saturating_sub(balance::moving(&planned.after));
     let mut shifts = classes::shifts(&planned.after, &observed.usage, room);
+    if shifts.is_empty() && observed.usage.crowded.is_empty() {
+        shifts = homes::shifts(&planned.after, &observed.usage, room);
+    }
     if shifts.is_empty() && !state.nodes.is_empty() {
         shifts = balance::plan(&planned.after, &observed.usage, room);
     }

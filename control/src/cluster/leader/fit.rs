@@ -85,9 +85,11 @@ impl<'a> VmPlacer<'a> {
         VmPlacer { state, survey, hosts }
     }
 
-    /// Reserves a node for the start of a VM. Nodes on which it has recently failed to start come last.
+    /// Reserves a node for the start of a VM. Its home is preferred, or else the given node. Nodes on which it has recently
+    /// failed to start come last.
     pub(super) fn reserve(&mut self, name: &str, vm: &Vm, preferred: Option<NodeId>) -> Option<NodeId> {
         let VmPlacer { state, survey, hosts } = self;
+        let preferred = state.home_of(vm).or(preferred);
         hosts.reserve(name, vm, vm.spec.memory, |node| {
             let has_failed = survey
                 .lacks(name, vm, node)
@@ -104,7 +106,9 @@ impl<'a> VmPlacer<'a> {
         let VmPlacer { state, survey, hosts } = self;
         let can = |node| Some(node) != vm.node && survey.missing(state, name, vm, node).is_empty();
         let Some(failed) = vm.last_move.as_ref().filter(|_| vm.drawn > 0) else {
-            return hosts.reserve(name, vm, vm.memory(), |node| can(node).then_some((true, false)));
+            return hosts.reserve(name, vm, vm.memory(), |node| {
+                can(node).then_some((true, Some(node) == state.home_of(vm)))
+            });
         };
         let mut nodes: Vec<_> = state.nodes.keys().copied().filter(|node| can(*node)).collect();
         nodes.sort_by_key(|node| (hosts.rival(name, vm, *node).is_some(), *node <= failed.order.to));

@@ -109,7 +109,14 @@ impl AnyNode for RefCell<&mut World> {
         unreachable!()
     }
 
-    fn plan(&self, _: &Arc<State>, _: u32, _: u32, _: Option<&str>) -> Result<Vec<Vec<DiskUuid>>, Failed> {
+    fn plan(
+        &self,
+        _: &Arc<State>,
+        _: u32,
+        _: u32,
+        _: Option<&str>,
+        _: Option<unibody_state::NodeId>,
+    ) -> Result<Vec<Vec<DiskUuid>>, Failed> {
         unreachable!()
     }
 

@@ -8,6 +8,7 @@ use unibody_client::api::Cause;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
+use unibody_state::planner::homes;
 use unibody_state::{
     BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
     Purpose, Refused, Replica, ReplicaState, Retained, SalvageCommand, SnapshotCommand, State, Volume,
@@ -334,6 +335,11 @@ fn clone_snapshot(
 ) -> Result<(), Failed> {
     for name in &new.names {
         let state = any_node.state()?;
+        // A home is a wish, and its node may have left.
+        let mut servers = state.servers();
+        let near = servers
+            .find(|(_, node)| new.near.get(name) == Some(&node.name))
+            .map(|(id, _)| *id);
         let version = version_of(&state, base, snapshot)?;
         let record = &state.volumes[&base.name];
         let size = record.past.snapshot(snapshot).map_or(0, |snapshot| snapshot.size);
@@ -345,23 +351,24 @@ fn clone_snapshot(
             .class
             .as_deref()
             .or_else(|| of_mirrors(&state, record, record.mirror));
-        let chunks = match any_node.plan(&state, record.geometry().chunks(size), record.mirror, class) {
+        let chunks = match any_node.plan(&state, record.geometry().chunks(size), record.mirror, class, near) {
             // A snapshot must be readable when disks are full or few. Its temporary clone takes no space.
             Err(failed) if new.seconds.is_some() => any_node
-                .plan(&state, record.geometry().chunks(size), 1, None)
+                .plan(&state, record.geometry().chunks(size), 1, None, None)
                 .ok()
                 .or_else(|| beside(&state, record, size))
                 .ok_or(failed),
             planned => planned,
         }?;
-        any_node.commit(layout.around(Command::Snapshots(SnapshotCommand::Clone {
+        let clone = Command::Snapshots(SnapshotCommand::Clone {
             name: name.clone(),
             base: base.clone(),
             version,
             until: new.seconds.map(|seconds| now() + u64::from(seconds)),
             instance: random(),
             chunks,
-        })))?;
+        });
+        any_node.commit(layout.with_home(clone, homes::of_new(&state, near)))?;
     }
     Ok(())
 }

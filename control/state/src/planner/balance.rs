@@ -9,6 +9,7 @@
 //!   some point there are no more moves.
 //! * Replicas move only between disks whose use differs by more than a twentieth of the average. So a new disk gets
 //!   about its share, without further moves.
+//! * Replicas at their volume's home are balanced apart, over the disks of that node. See `homes`.
 //! * The replicas of a chunk stay in distinct failure domains, and each stays in its class. Those of a volume without
 //!   a class may leave a crowded disk for any other.
 //! * A volume with one copy is not spread over more nodes, since it stops with each of them.
@@ -20,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_dataplane::ids::CHUNK;
 
-use super::PlacementTable;
-use crate::{Disk, Replica, ReplicaState, State, Volume};
+use super::{Candidate, PlacementTable};
+use crate::{Disk, NodeId, Replica, ReplicaState, State, Volume};
 
 /// The use of two disks may differ by 1/`SLACK` of the average.
 const SLACK: u128 = 20;
@@ -125,9 +126,8 @@ pub fn moving(state: &State) -> usize {
 
 impl PlacementTable<'_> {
     /// The disk of the replica that the successor replaces, in a chunk that is moving: one that is not in sync, or else
-    /// one outside of the volume's class, or the one on the fullest disk of the successor's class.
-    /// The newest replica is the successor itself, so it is chosen only if there is no
-    /// other.
+    /// one outside of the volume's class, or the one on the fullest disk of the successor's class that is not kept at home.
+    /// The newest replica is the successor itself, so it is chosen only if there is no other.
     fn predecessor(
         &self,
         state: &State,
@@ -145,7 +145,7 @@ impl PlacementTable<'_> {
         let use_of = |slot: &Replica| {
             let disk = self.find(slot.disk).map(|disk| &self.disks[disk]);
             // Replicas per byte, scaled to an integer so that they can be compared.
-            let used = disk.map(|disk| u128::from(disk.chunks) * (1 << 60) / u128::from(disk.bytes));
+            let used = disk.map(|disk| u128::from(disk.to_shed()) * (1 << 60) / u128::from(disk.bytes));
             let stale = slot.state != ReplicaState::InSync;
             let (class, new) = (state.class_of(slot.disk), state.class_of(newest));
             let is_misplaced = volume.layout.class.as_deref() == Some(new) && class != new;
@@ -154,6 +154,7 @@ impl PlacementTable<'_> {
                 is_misplaced,
                 fills.crowded.contains(&slot.disk),
                 class == new,
+                !disk.is_some_and(|disk| disk.keeps(volume.home)),
                 used,
             )
         };
@@ -163,7 +164,7 @@ impl PlacementTable<'_> {
     }
 
     /// Updates the table as if all present moves had ended.
-    fn end_all_moves(&mut self, state: &State, fills: &DiskUsage) {
+    pub(super) fn end_all_moves(&mut self, state: &State, fills: &DiskUsage) {
         let counts = state.volumes.counts();
         for volume in counts.unhealthy.keys().filter_map(|name| state.volumes.get(name)) {
             for slots in volume.chunks.iter().filter(|slots| volume.has_spare(slots)) {
@@ -184,14 +185,15 @@ impl PlacementTable<'_> {
         let others = slots.iter().filter(|slot| slot.disk != disk);
         let others: Vec<usize> = others.filter_map(|slot| self.find(slot.disk)).collect();
         if let Some(disk) = self.find(disk) {
-            self.remove_replica(&others, disk);
+            self.remove_replica(&others, disk, volume.home);
         }
         Some(disk)
     }
 
     /// Removes a replica on the disk `gone` from the counts, of a chunk whose other replicas are on the disks `others`.
-    fn remove_replica(&mut self, others: &[usize], gone: usize) {
+    pub(super) fn remove_replica(&mut self, others: &[usize], gone: usize, home: Option<NodeId>) {
         let n = self.disks.len();
+        self.disks[gone].count_at(home, -1);
         self.disks[gone].chunks -= 1;
         for &other in others {
             self.pairs[gone * n + other] -= 1;
@@ -203,42 +205,79 @@ impl PlacementTable<'_> {
         u128::from((self.disks[disk].bytes >> 20).max(1))
     }
 
-    fn chunks(&self, disk: usize) -> u128 {
-        u128::from(self.disks[disk].chunks)
-    }
-
-    /// The sum of the replicas and the sum of the weights of all disks in the class of this one.
-    fn total(&self, of: usize) -> (u128, u128) {
+    /// The sum of some replicas and the sum of the weights of all disks in the class of this one.
+    fn total(&self, of: usize, count: impl Fn(&Candidate<'_>) -> u64) -> (u128, u128) {
         let disks = (0..self.disks.len()).filter(|&disk| self.disks[disk].class == self.disks[of].class);
         disks.fold((0, 0), |(chunks, weight), disk| {
-            (chunks + self.chunks(disk), weight + self.weight(disk))
+            (
+                chunks + u128::from(count(&self.disks[disk])),
+                weight + self.weight(disk),
+            )
         })
     }
 
-    /// Whether a replica should move from one disk to another: the first is much fuller, and would not be the emptier
-    /// one afterwards.
-    fn should_move(&self, (chunks, weight): (u128, u128), from: usize, to: usize) -> bool {
+    /// Which replicas should move from one disk to another of its class: the first has many more of them, and would not have
+    /// fewer afterwards.
+    fn should_move(&self, (chunks, weight): (u128, u128), from: usize, to: usize) -> Option<Movable> {
+        let (source, target) = (&self.disks[from], &self.disks[to]);
         let (wf, wt) = (self.weight(from), self.weight(to));
-        let (high, low) = (self.chunks(from) * wt, self.chunks(to) * wf);
-        let gap = high.saturating_sub(low) * weight * SLACK > chunks * wf * wt;
-        gap && self.chunks(from) > 0 && (self.chunks(to) + 1) * wf <= (self.chunks(from) - 1) * wt
+        let has_more = |high: u64, low: u64| {
+            let (high, low) = (u128::from(high), u128::from(low));
+            let gap = (high * wt).saturating_sub(low * wf) * weight * SLACK > chunks * wf * wt;
+            gap && high > 0 && (low + 1) * wf <= (high - 1) * wt
+        };
+        let movable = if source.class != target.class {
+            return None;
+        } else if source.is_beyond_homes() {
+            Movable::all(has_more(source.chunks, target.chunks))
+        } else {
+            let homes = source
+                .at_home
+                .zip(target.at_home)
+                .filter(|_| source.node == target.node);
+            Movable {
+                spread: target.has_room() && has_more(source.spread(), target.spread()),
+                at_home: target.has_room() && homes.is_some_and(|(high, low)| has_more(high, low)),
+            }
+        };
+        (movable.spread || movable.at_home).then_some(movable)
     }
 
     /// The positions of the disks, the emptiest first.
     fn by_use(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.disks.len()).collect();
         order.sort_by(|&a, &b| {
-            let (high, low) = (self.chunks(a) * self.weight(b), self.chunks(b) * self.weight(a));
-            high.cmp(&low).then(a.cmp(&b))
+            self.disks[a]
+                .compare(&self.disks[b], Candidate::counted)
+                .then(a.cmp(&b))
         });
         order
     }
 }
 
+/// Which kinds of replicas may move from one disk to another.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Movable {
+    spread: bool,
+    at_home: bool,
+}
+
+impl Movable {
+    fn all(may: bool) -> Self {
+        Movable {
+            spread: may,
+            at_home: may,
+        }
+    }
+}
+
+/// The positions of two disks, and what may move from the first to the second.
+type Way = (usize, usize, Movable);
+
 /// For each disk, by its position, the chunks that may move away from it.
 type Candidates<'a> = Vec<Vec<(&'a str, &'a Volume, u32)>>;
 
-fn is_at_rest(volume: &Volume, slots: &[Replica]) -> bool {
+pub(super) fn is_at_rest(volume: &Volume, slots: &[Replica]) -> bool {
     slots.iter().all(|slot| slot.state == ReplicaState::InSync) && !volume.has_spare(slots)
 }
 
@@ -259,7 +298,11 @@ fn candidates<'a>(state: &'a State, table: &PlacementTable<'_>) -> Candidates<'a
 pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
     let mut table = PlacementTable::new(state);
     table.end_all_moves(state, fills);
-    let totals: Vec<_> = (0..table.disks.len()).map(|disk| table.total(disk)).collect();
+    // Homes often leave differences that no move can end. Comparing all chunks would take long to find that out.
+    if fills.crowded.is_empty() && !has_move(state, &table) {
+        return Vec::new();
+    }
+    let totals = Vec::from_iter((0..table.disks.len()).map(|disk| table.total(disk, |one| one.chunks)));
     let mut shifts: Vec<Shift> = Vec::new();
     let mut found = None;
     // The target of each chosen chunk, and the pairs of disks between which no chunk can move.
@@ -279,12 +322,13 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
         let pairs = order.iter().rev().flat_map(|&from| {
             let (table, total) = (&table, totals[from]);
             let is_alike = move |to: usize| table.disks[from].class == table.disks[to].class;
-            let alike = targets().filter(move |&to| {
-                to != from && is_alike(to) && (is_crowded(from) || table.should_move(total, from, to))
-            });
+            let alike = targets().filter(move |&to| to != from && is_alike(to));
             alike
                 .chain(targets().filter(move |&to| is_crowded(from) && !is_alike(to)))
-                .map(move |to| (from, to))
+                .filter_map(move |to| match is_crowded(from) {
+                    true => Some((from, to, Movable::all(true))),
+                    false => Some((from, to, table.should_move(total, from, to)?)),
+                })
         });
         // List the chunks only if something has to move.
         let mut pairs = pairs.peekable();
@@ -292,12 +336,12 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
             break;
         }
         let found = found.get_or_insert_with(|| candidates(state, &table));
-        let Some((from, to, at)) = pairs.find_map(|(from, to)| {
-            if exhausted.contains(&(from, to)) {
+        let Some((from, to, at)) = pairs.find_map(|way @ (from, to, _)| {
+            if exhausted.contains(&way) {
                 return None;
             }
-            let at = choose(state, &table, &found[from], &chosen, from, to, sample);
-            exhausted.extend(at.is_none().then_some((from, to)));
+            let at = choose(state, &table, &found[from], &chosen, way, sample);
+            exhausted.extend(at.is_none().then_some(way));
             Some((from, to, at?))
         }) else {
             break;
@@ -309,8 +353,8 @@ pub fn plan(state: &State, fills: &DiskUsage, limit: usize) -> Vec<Shift> {
             .filter_map(|slot| table.find(slot.disk))
             .filter(|&disk| disk != from)
             .collect();
-        table.remove_replica(&others, from);
-        table.place(&others, to);
+        table.remove_replica(&others, from, volume.home);
+        table.place(&others, to, volume.home);
         if let Some(chunks) = chunks.get_mut(&Disk(table.disks[to].uuid)) {
             *chunks = chunks.saturating_sub(1);
         }
@@ -344,7 +388,8 @@ pub fn homeward(state: &State, fills: &DiskUsage, volumes: &BTreeSet<String>) ->
             {
                 continue;
             }
-            let mut disks = order.iter().map(|&disk| Disk(table.disks[disk].uuid));
+            let homes = order.iter().filter(|&&disk| table.disks[disk].at_home.is_some());
+            let mut disks = homes.map(|&disk| Disk(table.disks[disk].uuid));
             let to = disks.find(|to| {
                 is_local(state, volume, *to)
                     && slots
@@ -380,18 +425,24 @@ pub fn is_local(state: &State, volume: &Volume, disk: Disk) -> bool {
     state.disks.get(&disk).map(|record| record.node) == volume.owner
 }
 
-/// Whether failure domains and classes let a chunk's replica move from one disk to another.
+/// Whether failure domains, classes and its home let a chunk's replica move from one disk to another.
 fn may_move(
     state: &State,
     table: &PlacementTable<'_>,
     (volume, slots): (&Volume, &[Replica]),
-    from: usize,
-    to: usize,
+    (from, to, movable): Way,
 ) -> bool {
     let (source, target) = (&table.disks[from], &table.disks[to]);
-    slots
-        .iter()
-        .all(|slot| slot.disk.0 == source.uuid || state.domain_of(slot.disk) != Some(target.domain))
+    // `homes` decides when a replica comes home.
+    let is_movable = if source.is_at(volume.home) || target.is_at(volume.home) {
+        movable.at_home
+    } else {
+        movable.spread
+    };
+    is_movable
+        && slots
+            .iter()
+            .all(|slot| slot.disk.0 == source.uuid || state.domain_of(slot.disk) != Some(target.domain))
         && (target.class == source.class || volume.layout.class.is_none())
         && (volume.mirror != 1 || volume.has_replica(|slot| state.disks[&slot.disk].node == target.node))
 }
@@ -400,10 +451,9 @@ fn may_move(
 fn has_move(state: &State, table: &PlacementTable<'_>) -> bool {
     let disks = 0..table.disks.len();
     let emptier = |from: usize| {
-        let total = table.total(from);
-        Vec::from_iter(disks.clone().filter(|&to| {
-            table.disks[from].class == table.disks[to].class && table.should_move(total, from, to)
-        }))
+        let total = table.total(from, |one| one.chunks);
+        let way = |to| Some((from, to, table.should_move(total, from, to)?));
+        Vec::from_iter(disks.clone().filter_map(way))
     };
     let targets: Vec<_> = disks.clone().map(emptier).collect();
     let can_move = |volume: &Volume, slots: &[Replica]| {
@@ -412,7 +462,7 @@ fn has_move(state: &State, table: &PlacementTable<'_>) -> bool {
             && sources.any(|from| {
                 targets[from]
                     .iter()
-                    .any(|&to| may_move(state, table, (volume, slots), from, to))
+                    .any(|&way| may_move(state, table, (volume, slots), way))
             })
     };
     let mut owned = state.volumes.values().filter(|volume| volume.owner.is_some());
@@ -426,8 +476,7 @@ fn choose(
     table: &PlacementTable<'_>,
     chunks: &[(&str, &Volume, u32)],
     chosen: &BTreeMap<(u32, u32), usize>,
-    from: usize,
-    to: usize,
+    way @ (from, to, _): Way,
     sample: usize,
 ) -> Option<usize> {
     let (n, target) = (table.disks.len(), &table.disks[to]);
@@ -435,7 +484,7 @@ fn choose(
         let slots = &volume.chunks[chunk as usize];
         let others = || slots.iter().filter(|slot| slot.disk.0 != table.disks[from].uuid);
         // Only one replica of a chunk moves at a time.
-        if !may_move(state, table, (volume, slots), from, to) || chosen.contains_key(&(volume.id, chunk)) {
+        if !may_move(state, table, (volume, slots), way) || chosen.contains_key(&(volume.id, chunk)) {
             return None;
         }
         let is_near = |disk: Disk| is_local(state, volume, disk);
@@ -501,10 +550,8 @@ pub fn remaining(state: &State) -> u64 {
         return 0;
     }
     let over = |disk: usize| {
-        let (chunks, weight) = table.total(disk);
-        table
-            .chunks(disk)
-            .saturating_sub((chunks * table.weight(disk)).div_ceil(weight))
+        let (chunks, weight) = table.total(disk, |one| one.counted());
+        u128::from(table.disks[disk].counted()).saturating_sub((chunks * table.weight(disk)).div_ceil(weight))
     };
     (0..table.disks.len()).map(over).sum::<u128>().max(1) as u64
 }

@@ -120,7 +120,7 @@ pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
                             && !usage.full.contains(&Disk(to.uuid))
                             && room.get(&Disk(to.uuid)) != Some(&0)
                     })?;
-                    table.place(&others, to);
+                    table.place(&others, to, volume.home);
                     Some((from.disk, Disk(table.disks[to].uuid)))
                 });
             if let Some((from, to)) = found {

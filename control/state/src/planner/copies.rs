@@ -49,6 +49,7 @@ pub fn plan(
             for disk in disks.split_off(copies as usize) {
                 if let Some(at) = table.find(disk) {
                     table.disks[at].chunks -= 1;
+                    table.disks[at].count_at(volume.home, -1);
                 }
             }
         }
@@ -70,7 +71,7 @@ pub fn plan(
                     },
                 });
             };
-            table.place(&chosen, best);
+            table.place(&chosen, best, volume.home);
             disks.push(Disk(table.disks[best].uuid));
         }
         used.extend(disks.iter().filter_map(|disk| Some(state.disks.get(disk)?.node)));

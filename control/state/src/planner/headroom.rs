@@ -15,7 +15,9 @@ pub fn homeless(state: &State, is_up: impl Fn(NodeId) -> bool) -> BTreeMap<&str,
             if vm.spec.run
                 && vm.ha
                 && hosts
-                    .reserve(name, vm, vm.spec.memory, |_| Some((true, false)))
+                    .reserve(name, vm, vm.spec.memory, |node| {
+                        Some((true, Some(node) == state.home_of(vm)))
+                    })
                     .is_none()
             {
                 found.entry(domain).or_default().push(name);

@@ -4,7 +4,7 @@
 //! other replica. Among equally full disks, it goes to the one that shares the fewest chunks with the disks of the
 //! chunk's other replicas. So the disks fill evenly, and the chunks of a disk have their other replicas spread over all
 //! the others: when a disk is lost, all of them take part in the rebuild. If it is known which node will use a volume,
-//! the first replica goes to one of that node's own disks, as long as that disk is hardly fuller than the average.
+//! the first replica goes to one of that node's own disks, as far as `homes` allows.
 //!
 //! Repairs are spread evenly instead, so that all disks write at once. An empty disk gets no more of them than the others, and the
 //! balancer fills it afterwards.
@@ -16,6 +16,7 @@ pub mod copies;
 pub mod evacuate;
 pub mod forecast;
 pub mod headroom;
+pub mod homes;
 pub mod hosts;
 pub mod load;
 mod observed;
@@ -30,10 +31,6 @@ use crate::{Disk, NodeId, Replica, ReplicaState, State, Volume};
 
 /// The widest stripe that a volume gets by default, in chunks.
 const WIDTH_DEFAULT_MAX: u32 = 16;
-
-/// A disk of the node that uses the volume is preferred as long as it is fuller than the average by at most
-/// 1/`LOCAL_SLACK`.
-const LOCAL_SLACK: u128 = 40;
 
 /// Limit on the chunks in one plan: 64 TiB. The command with the plan has to fit into a Raft message of 16 MiB.
 const PLAN_MAX: u32 = 1 << 20;
@@ -98,8 +95,18 @@ struct Candidate<'a> {
     chunks: u64,
     /// Those of them that are not in sync.
     arriving: u64,
+    /// Those of them that are at their volume's home. `None` if the disk cannot be a home.
+    at_home: Option<u64>,
     /// The free entries of its chunk table.
     entries: u64,
+}
+
+impl Candidate<'_> {
+    /// Compares a number of replicas relative to the size of the disks.
+    fn compare(&self, other: &Self, count: impl Fn(&Self) -> u64) -> std::cmp::Ordering {
+        (u128::from(count(self)) * u128::from(other.bytes))
+            .cmp(&(u128::from(count(other)) * u128::from(self.bytes)))
+    }
 }
 
 impl<'a> PlacementTable<'a> {
@@ -116,6 +123,7 @@ impl<'a> PlacementTable<'a> {
                 bytes: record.bytes.max(1),
                 chunks: 0,
                 arriving: 0,
+                at_home: None,
                 entries: state.entries_left(*uuid),
             })
             .collect();
@@ -128,6 +136,7 @@ impl<'a> PlacementTable<'a> {
                 (disks[disk].chunks, disks[disk].arriving) = (load.replicas, load.replicas - load.in_sync);
             }
         }
+        homes::count(state, &mut disks);
         let n = disks.len();
         let mut pairs = vec![0; n * n];
         for ((a, b), shared) in &counts.pairs {
@@ -180,10 +189,8 @@ impl<'a> PlacementTable<'a> {
             chosen.iter().all(|&c| self.disks[c].domain != disk.domain) && fits(disk)
         };
         (0..n).filter(usable).min_by(|&a, &b| {
-            // Compare chunks / bytes without a division.
             let (da, db) = (&self.disks[a], &self.disks[b]);
-            let fill = (u128::from(da.chunks) * u128::from(db.bytes))
-                .cmp(&(u128::from(db.chunks) * u128::from(da.bytes)));
+            let fill = da.compare(db, Candidate::counted);
             let shared = |i: usize| chosen.iter().map(|&c| self.pairs[i * n + c]).sum::<u32>();
             let table = (da.entries == 0).cmp(&(db.entries == 0));
             let arriving = |disk: &Candidate<'_>| disk.arriving * u64::from(is_repair);
@@ -193,24 +200,6 @@ impl<'a> PlacementTable<'a> {
                 .then_with(|| shared(a).cmp(&shared(b)))
                 .then(a.cmp(&b))
         })
-    }
-
-    /// The best disk of a node, unless it is fuller than the average by more than one part in [`LOCAL_SLACK`].
-    fn local(&self, node: NodeId) -> Option<usize> {
-        let (chunks, bytes) = self.disks.iter().fold((0u128, 0u128), |(chunks, bytes), disk| {
-            (chunks + u128::from(disk.chunks), bytes + u128::from(disk.bytes))
-        });
-        let own = (0..self.disks.len()).filter(|&i| self.disks[i].node == node && self.disks[i].entries > 0);
-        let best = own.min_by(|&a, &b| {
-            let (da, db) = (&self.disks[a], &self.disks[b]);
-            let fill = (u128::from(da.chunks) * u128::from(db.bytes))
-                .cmp(&(u128::from(db.chunks) * u128::from(da.bytes)));
-            fill.then(a.cmp(&b))
-        })?;
-        let disk = &self.disks[best];
-        let fits = u128::from(disk.chunks) * bytes * LOCAL_SLACK
-            <= chunks * u128::from(disk.bytes) * (LOCAL_SLACK + 1);
-        fits.then_some(best)
     }
 
     /// Removes disks from the table. Call this before placing anything.
@@ -230,8 +219,9 @@ impl<'a> PlacementTable<'a> {
     }
 
     /// Counts a new replica on the disk `fresh`, of a chunk whose other replicas are on the disks `chosen`.
-    fn place(&mut self, chosen: &[usize], fresh: usize) {
+    fn place(&mut self, chosen: &[usize], fresh: usize, home: Option<NodeId>) {
         let n = self.disks.len();
+        self.disks[fresh].count_at(home, 1);
         self.disks[fresh].chunks += 1;
         self.disks[fresh].arriving += 1;
         self.disks[fresh].entries = self.disks[fresh].entries.saturating_sub(1);
@@ -289,17 +279,19 @@ pub fn plan_chunks_near(
     }
     let mut plan = Vec::with_capacity(count as usize);
     let mut chosen = Vec::with_capacity(copies as usize);
+    let home = homes::of_new(state, near);
     for _ in 0..count {
         chosen.clear();
-        if let Some(disk) = near.and_then(|node| table.local(node)) {
-            table.place(&chosen, disk);
+        let at_home = home.and_then(|node| table.home_disk(node, |_| true));
+        if let Some(disk) = at_home.or_else(|| table.local(near?)) {
+            table.place(&chosen, disk, home);
             chosen.push(disk);
         }
         while chosen.len() < copies as usize {
             let Some(disk) = table.best(&chosen, |_| true) else {
                 return Err(PlanError::Domains { copies, domains });
             };
-            table.place(&chosen, disk);
+            table.place(&chosen, disk, home);
             chosen.push(disk);
         }
         // List the replica on the near node first, even if it is there only because its disk was the least full.
@@ -417,9 +409,14 @@ impl<'a> Placer<'a> {
             };
             // Another class is better than no copy.
             let class = volume.layout.class.as_deref().unwrap_or(state.class_of(from));
-            let best = table.best_for(is_repair, &chosen, |disk| disk.class == class && fits(disk));
+            let is_good = |disk: &Candidate<'_>| disk.class == class && fits(disk);
+            // Repairs ignore homes, or the disks of one node would write all that it has lost.
+            let home = volume.home.filter(|_| !is_repair);
+            let best = home
+                .and_then(|node| table.home_disk(node, is_good))
+                .or_else(|| table.best_for(is_repair, &chosen, is_good));
             if let Some(disk) = best.or_else(|| table.best_for(is_repair, &chosen, fits)) {
-                table.place(&chosen, disk);
+                table.place(&chosen, disk, volume.home);
                 let disk = table.disks[disk].uuid;
                 if let Some(limit) = limits.get_mut(&Disk(disk)) {
                     *limit -= 1;

@@ -10,7 +10,7 @@ use unibody_dataplane::ids::DiskUuid;
 
 use crate::ids::moves;
 use crate::{
-    Applied, Command, Disk, DiskRecord, DrillCommand, Named, Refused, SnapshotCommand, State, Volume,
+    Applied, Command, Disk, DiskRecord, DrillCommand, Named, NodeId, Refused, SnapshotCommand, State, Volume,
     is_default, is_name,
 };
 
@@ -51,11 +51,17 @@ impl Layout {
 
     /// Gives this layout to the volume that a command creates.
     pub fn around(self, create: Command) -> Command {
-        match is_default(&self) {
+        self.with_home(create, None)
+    }
+
+    /// The same, and gives the volume a home.
+    pub fn with_home(self, create: Command, home: Option<NodeId>) -> Command {
+        match is_default(&self) && home.is_none() {
             true => create,
             false => Command::Layout(LayoutCommand::Create {
                 create: Box::new(create),
                 layout: self,
+                home,
             }),
         }
     }
@@ -85,7 +91,14 @@ fn check_class(class: &str) -> Result<(), Refused> {
 #[allow(missing_docs)]
 pub enum LayoutCommand {
     /// Creates a volume, a clone or a drill's volume with a layout.
-    Create { create: Box<Command>, layout: Layout },
+    Create {
+        create: Box<Command>,
+        layout: Layout,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        home: Option<NodeId>,
+    },
+    /// Gives a volume another home. Since format 25.
+    Home { volume: Named, node: NodeId },
     /// Changes the layout of a volume.
     Set { volume: Named, layout: Layout },
     /// Sets the scheme of new volumes.
@@ -133,7 +146,7 @@ impl State {
 
     pub(crate) fn apply_layout(&mut self, command: &LayoutCommand) -> Result<Applied, Refused> {
         match command {
-            LayoutCommand::Create { create, layout } => {
+            LayoutCommand::Create { create, layout, home } => {
                 let name = match &**create {
                     Command::CreateVolume { name, .. }
                     | Command::Snapshots(SnapshotCommand::Clone { name, .. }) => Some(&**name),
@@ -143,7 +156,14 @@ impl State {
                 let name = name.ok_or_else(|| Refused::Invalid("the command creates no volume".into()))?;
                 layout.check()?;
                 self.apply(create)?;
-                self.volume_mut(name)?.set_layout(layout);
+                let volume = self.volume_mut(name)?;
+                volume.set_layout(layout);
+                volume.home = *home;
+            }
+            LayoutCommand::Home { volume, node } => {
+                self.named(volume)?;
+                self.check_serves(*node)?;
+                self.volume_mut(&volume.name)?.home = Some(*node);
             }
             LayoutCommand::Set { volume, layout } => {
                 self.named(volume)?;

@@ -145,6 +145,9 @@ pub struct Volume {
     /// Its code and classes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub layout: Arc<crate::Layout>,
+    /// The node whose disks should have one copy, see `planner::homes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<NodeId>,
     /// It is coded, or was.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_coded: bool,

@@ -151,6 +151,7 @@ impl State {
             verification: Arc::default(),
             salvage: Arc::default(),
             first_mirror: None,
+            home: None,
             limit: Default::default(),
             layout: Arc::default(),
             is_coded: false,

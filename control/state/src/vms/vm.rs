@@ -115,6 +115,12 @@ impl State {
         vm.node.filter(|_| !vm.stranded)
     }
 
+    /// The home of a VM: that of its first volume.
+    pub fn home_of(&self, vm: &Vm) -> Option<NodeId> {
+        let home = self.volumes.get(vm.spec.volumes.first()?)?.home;
+        home.filter(|node| self.nodes.contains_key(node))
+    }
+
     /// The memory for VMs on a node that is not reserved, in bytes.
     pub fn memory_free(&self, node: NodeId) -> u64 {
         self.memory_free_without(node, "")

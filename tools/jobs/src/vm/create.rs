@@ -11,6 +11,7 @@ use unibody_client::{Serving, Target};
 use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS};
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, Publish, SpecError, VmSpec};
 
+use super::homes::Homes;
 use crate::caller::Caller;
 use crate::image::{Format, Import, Origin};
 use crate::space::{Data, Space};
@@ -90,7 +91,7 @@ impl CreateVm {
             .into_iter()
             .map(|(cdrom, iso)| Ok((cdrom, Import::open(iso, Some(Format::Raw), None, caller)?)));
         let imported: Vec<_> = imported.collect::<Result<_>>()?;
-        NewVm::new(&self.spec, self.mirror, &self.layout, target, caller).make(|new| {
+        NewVm::new(&self.spec, self.mirror, &self.layout, &status, target, caller).make(|new| {
             if let Some(base) = base {
                 new.clone_image(name, base)?;
                 // A clone has as many copies as its image, and no erasure code that needs a different number.
@@ -137,6 +138,7 @@ pub(super) struct NewVm<'a> {
     layout: &'a NewLayout,
     /// The copies of its other volumes.
     copies: u32,
+    home: Option<String>,
     created: Vec<String>,
     target: &'a Target,
     caller: &'a Caller,
@@ -147,6 +149,7 @@ impl<'a> NewVm<'a> {
         spec: &'a VmSpec,
         mirror: Option<u32>,
         layout: &'a NewLayout,
+        status: &ClusterStatus,
         target: &'a Target,
         caller: &'a Caller,
     ) -> Self {
@@ -157,6 +160,7 @@ impl<'a> NewVm<'a> {
             mirror,
             layout,
             copies,
+            home: Homes::of(status).choose(spec),
             created: Vec::new(),
             target,
             caller,
@@ -164,9 +168,10 @@ impl<'a> NewVm<'a> {
     }
 
     fn clone_image(&mut self, name: &str, image: &VolumeStatus) -> Result<()> {
+        let name = name.to_owned();
         self.target
-            .clone_volume(&image.name, vec![name.to_owned()], None, None)?;
-        self.created.push(name.to_owned());
+            .clone_to_homes(&image.name, &[(&name, self.home.as_ref())], None)?;
+        self.created.push(name);
         Ok(())
     }
 
@@ -178,7 +183,7 @@ impl<'a> NewVm<'a> {
             import.as_ref().map_or(size, |import| import.size),
             self.copies,
         );
-        new.unfinished = import.is_some();
+        (new.unfinished, new.near) = (import.is_some(), self.home.clone());
         if self.spec.volumes.iter().any(|disk| disk.name == name) {
             (new.mirror, new.layout) = (self.mirror, self.layout.clone());
         } else {

@@ -2,6 +2,7 @@
 
 pub mod create;
 pub mod delete;
+pub(crate) mod homes;
 pub mod import;
 pub mod keys;
 pub mod kills;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use unibody_client::alerts::Condition;
 use unibody_client::api::{
-    Balance, ClusterStatus, DiskSummary, NicSummary, NodeSummary, VmSummary, VolumeSummary,
+    Balance, ClusterStatus, DiskSummary, HomeStatus, NicSummary, NodeSummary, VmSummary, VolumeSummary,
 };
 use unibody_client::moves::MoveStatus;
 use unibody_client::status::{DiskStatus, NodeStatus, VolumeStatus};
 use unibody_state::planner::balance::{self, DiskUsage};
 use unibody_state::planner::evacuate::can_evacuate;
-use unibody_state::planner::headroom;
+use unibody_state::planner::{headroom, homes};
 use unibody_state::{
     Disk, DiskRecord, Fence, HA_NODES_MIN, Link, MoveOutcome, Nic, Node, NodeId, ReplicaState, State, Vm,
     VmMove, Volume,
@@ -257,8 +257,28 @@ pub(crate) fn volume(
         configuration: volume.config,
         vm: state.vm_using(name).map(str::to_owned),
         read_only: volume.read_only,
+        home: home(state, volume.home, [volume]),
         volume: status,
     }
+}
+
+/// How much of some volumes is on a node.
+fn home<'a>(
+    state: &State,
+    node: Option<NodeId>,
+    volumes: impl IntoIterator<Item = &'a Volume>,
+) -> Option<HomeStatus> {
+    let (&node, record) = state.nodes.get_key_value(&node?)?;
+    let (there, all) = volumes.into_iter().fold((0, 0), |(there, all), volume| {
+        (
+            there + homes::chunks_on(state, volume, node),
+            all + volume.chunks.len() as u64,
+        )
+    });
+    Some(HomeStatus {
+        node: record.name.clone(),
+        percent: there * 100 / all.max(1),
+    })
 }
 
 /// The status of a volume, as far as the control state knows it.
@@ -422,6 +442,14 @@ pub(crate) fn vm(state: &State, name: &str, vm: &Vm, runs: Option<bool>) -> VmSu
         node: vm.node.map(|node| name_of(state, node)),
         memory: vm.spec.memory,
         volumes: vm.spec.volumes.clone(),
+        home: home(
+            state,
+            state.home_of(vm),
+            vm.spec
+                .volumes
+                .iter()
+                .filter_map(|name| Some(&**state.volumes.get(name)?)),
+        ),
         state: phase.into(),
         nics: vm.nics.iter().map(nic).collect(),
         publish: vm.publish.iter().map(ToString::to_string).collect(),

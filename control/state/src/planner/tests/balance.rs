@@ -43,7 +43,7 @@ fn add_volume_of(state: &mut State, name: &str, count: u32, mirror: u32, owner: 
     state.apply_all([create, fixtures::attach(name, node, 0)]);
 }
 
-fn start_move(state: &mut State, shift: &Shift) {
+pub(in crate::planner) fn start_move(state: &mut State, shift: &Shift) {
     let volume = &state.volumes[&shift.volume];
     let add = Command::AddReplicas {
         name: shift.volume.clone(),
@@ -60,7 +60,7 @@ fn rebuild(state: &mut State, shift: &Shift) {
     state.rebuild(&shift.volume, shift.to.0, vec![shift.chunk]);
 }
 
-fn remove(state: &mut State, (name, chunk, disk): (String, u32, Disk)) {
+pub(in crate::planner) fn remove(state: &mut State, (name, chunk, disk): (String, u32, Disk)) {
     let volume = &state.volumes[&name];
     let remove = Command::RemoveReplicas {
         generation: volume.generation,

@@ -225,7 +225,15 @@ impl ImportVm {
             .iter()
             .map(|disk| disk.file.as_ref().map(|file| open(disk, file)).transpose());
         let imports: Vec<_> = imports.collect::<Result<_>>()?;
-        NewVm::new(spec, self.choices.mirror, &self.choices.layout, target, caller).make(|new| {
+        NewVm::new(
+            spec,
+            self.choices.mirror,
+            &self.choices.layout,
+            status,
+            target,
+            caller,
+        )
+        .make(|new| {
             for ((disk, volume), import) in vm.disks.iter().zip(&spec.volumes).zip(imports) {
                 new.create(&volume.name, disk.size.next_multiple_of(BLOCK as u64), import)
                     .with_context(|| {

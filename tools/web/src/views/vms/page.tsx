@@ -121,6 +121,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
           <Facts
             of={{
               Node: vm.node && vm.state !== 'stopped' && <LinkTo list="nodes" name={vm.node} />,
+              Data: vm.home && `${vm.home.percent} % has a copy on its home, ${vm.home.node}`,
               CPUs: spec && `${spec.vcpus ?? 1}${mark('vcpus')}`,
               Memory: bytes(vm.memory) + mark('memory') + (held ? `; it holds ${bytes(held)} on its node` : ''),
               'At most': capOf(vm),
