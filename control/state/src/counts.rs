@@ -77,6 +77,8 @@ pub struct VolumeCounts {
     pub pairs: BTreeMap<(Disk, Disk), u32>,
     /// For each node and disk, the replicas on the disk of the volumes whose home is the node.
     pub by_home: BTreeMap<(NodeId, Disk), u32>,
+    /// For each node, the chunks of those volumes.
+    pub with_home: BTreeMap<NodeId, u32>,
 }
 
 /// The VMs on a node.
@@ -134,6 +136,9 @@ impl VolumeCounts {
         let add_chunks = |count: &mut u32| *count = count.strict_add_signed(chunks as i32);
         if !is_healthy_chunk(volume, slots) {
             update(&mut self.unhealthy, name, add_chunks);
+        }
+        if let Some(home) = &volume.home {
+            update(&mut self.with_home, home, add_chunks);
         }
         for (at, slot) in slots.iter().enumerate() {
             update(&mut self.disks, &slot.disk, |load| {

@@ -155,13 +155,34 @@ pub fn chunks_on(state: &State, volume: &Volume, node: NodeId) -> u64 {
 /// Up to `limit` moves that each bring a chunk home. A volume that is used on another node is left alone, as its home may change.
 /// So is an only copy, which would need two nodes if the home lacked room for a part, and an import, whose data is still to come.
 pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
-    let (mut planned, mut shifts) = (None, Vec::new());
-    for (name, volume) in state
-        .volumes
-        .iter()
-        .filter(|(_, volume)| volume.mirror > 1 && !volume.salvage.unfinished)
-    {
-        let Some(home) = volume.home.filter(|_| volume.owner == volume.home) else {
+    // Every change of the state causes a plan, so the volumes are read only if a node lacks chunks and has room.
+    let mut lacking = state.volumes.counts().with_home.clone();
+    for (&(home, disk), &count) in &state.volumes.counts().by_home {
+        if state.disks.get(&disk).is_some_and(|disk| disk.node == home) {
+            lacking
+                .entry(home)
+                .and_modify(|left| *left = left.saturating_sub(count));
+        }
+    }
+    lacking.retain(|_, left| *left > 0);
+    let mut shifts = Vec::new();
+    if lacking.is_empty() {
+        return shifts;
+    }
+    let (mut table, mut room) = (PlacementTable::new(state), usage.space_for_chunks(state));
+    table.end_all_moves(state, usage);
+    // Snapshots and stripes can fill a disk with few placed chunks.
+    let is_open = |room: &BTreeMap<Disk, u64>, disk: &Candidate<'_>| {
+        let disk = Disk(disk.uuid);
+        room.get(&disk) != Some(&0) && usage.used.get(&disk).is_none_or(|used| *used < PLACED_MAX)
+    };
+    lacking.retain(|&node, _| table.home_disk(node, |disk| is_open(&room, disk)).is_some());
+    if lacking.is_empty() {
+        return shifts;
+    }
+    for (name, volume) in &state.volumes {
+        let may_move = volume.owner == volume.home && volume.mirror > 1 && !volume.salvage.unfinished;
+        let Some(home) = volume.home.filter(|home| may_move && lacking.contains_key(home)) else {
             continue;
         };
         let is_away = |slots: &[Replica]| {
@@ -170,16 +191,6 @@ pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
         if !volume.chunks.lists().any(|(slots, _)| is_away(slots)) {
             continue;
         }
-        let (table, room) = planned.get_or_insert_with(|| {
-            let mut table = PlacementTable::new(state);
-            table.end_all_moves(state, usage);
-            (table, usage.space_for_chunks(state))
-        });
-        // Snapshots and stripes can fill a disk with few placed chunks.
-        let is_open = |room: &BTreeMap<Disk, u64>, disk: &Candidate<'_>| {
-            let disk = Disk(disk.uuid);
-            room.get(&disk) != Some(&0) && usage.used.get(&disk).is_none_or(|used| *used < PLACED_MAX)
-        };
         for (chunk, slots) in (0u32..).zip(&volume.chunks).filter(|(_, slots)| is_away(slots)) {
             if shifts.len() == limit {
                 return shifts;
@@ -187,7 +198,7 @@ pub fn shifts(state: &State, usage: &DiskUsage, limit: usize) -> Vec<Shift> {
             let mut others = Vec::from_iter(slots.iter().filter_map(|slot| table.find(slot.disk)));
             let is_alike =
                 |disk: &Candidate<'_>| others.iter().any(|&other| table.disks[other].class == disk.class);
-            let Some(to) = table.home_disk(home, |disk| is_open(room, disk) && is_alike(disk)) else {
+            let Some(to) = table.home_disk(home, |disk| is_open(&room, disk) && is_alike(disk)) else {
                 break;
             };
             let target = &table.disks[to];
