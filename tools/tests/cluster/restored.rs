@@ -59,3 +59,19 @@ fn each_volume_is_right_or_held_back_and_the_newer_states_bring_all_back() {
         load(&cluster, name, "--verify-only", seed);
     }
 }
+
+#[test]
+fn a_disk_that_returns_soon_after_a_restart_is_not_taken_for_newer_than_the_state() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    cluster.run(1, &words("volume create v --size 8M --mirror 1"));
+    let disk = cluster.disk(1);
+    for seed in ["1", "2", "3"] {
+        load(&cluster, "v", "--fill", seed);
+        cluster.run(1, &words("node upgrade n1"));
+        load(&cluster, "v", "--verify-only", seed);
+        cluster.run(1, &["disk", "fail", &disk, "--force", "--on", "n1"]);
+        cluster.run(1, &["disk", "return", &disk, "--on", "n1"]);
+        wait_for(&cluster, "v", |volume| volume["state"] == "healthy");
+    }
+    assert!(!cluster.log(1).contains("restored"), "{}", cluster.log(1));
+}

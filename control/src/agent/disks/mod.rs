@@ -501,6 +501,7 @@ impl Disks {
         mut opened: Opened,
     ) -> Result<(), NodeError> {
         self.entry(index).was_in_service = true;
+        self.catching_up.served.insert(Disk(opened.uuid));
         let not_told = self.tell_missed(&mut opened);
         let up = opened.up(index);
         let added = context.plane.add_disk(up, opened.service);

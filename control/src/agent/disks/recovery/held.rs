@@ -18,7 +18,8 @@ impl Disks {
     /// The next command that has to be committed before an opened disk of a cluster is put into service.
     pub(in crate::agent::disks) fn hold_for(&self, state: &State, opened: &Opened) -> Option<Command> {
         let (disk, contents) = (Disk(opened.uuid), &opened.contents);
-        // Volumes have got new owners since the start, whose numbers could hide what the disk knows.
+        // Volumes have got new owners since the start, whose numbers could hide what the disk knows. But a disk that was in service
+        // since then knows those owners, also if its new position is not recorded yet.
         let boot = |state: &State| {
             state
                 .disks
@@ -30,6 +31,7 @@ impl Disks {
             .catching_up
             .at_start
             .as_deref()
+            .filter(|_| !self.catching_up.served.contains(&disk))
             .filter(|at_start| boot(state).is_some() && boot(at_start) == boot(state));
         // An only node catches up with all its disks together.
         let command = || {

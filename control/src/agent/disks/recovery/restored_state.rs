@@ -56,6 +56,8 @@ pub(in crate::agent::disks) struct CatchingUp {
     proposed: Vec<Command>,
     /// The state when the node began to open its disks.
     pub(super) at_start: Option<Arc<State>>,
+    /// The disks that were put into service since.
+    pub(in crate::agent::disks) served: BTreeSet<Disk>,
     /// Number of volumes that were held back and have gone on.
     updated: usize,
     /// The disks have volumes that are newer than the state.
