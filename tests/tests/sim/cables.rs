@@ -46,3 +46,8 @@ fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column() {
         unibody_tests::sim::salvage::cables::a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column,
     );
 }
+
+#[test]
+fn a_bad_parity_that_a_read_has_met_is_repaired() {
+    (0..4).for_each(unibody_tests::sim::salvage::cables::a_bad_parity_that_a_read_has_met_is_repaired);
+}

@@ -298,12 +298,26 @@ impl Mirror {
         let decoder = &mut self.coding.decoders.all[n];
         decoder.out &= !(1 << column);
         if let Some(Reply::Read {
-            holes, bad, stripe, ..
+            holes,
+            bad,
+            lost,
+            stripe,
+            ..
         }) = reply
         {
             decoder.answered |= 1 << column;
             decoder.blank |= u8::from(stripe == Version::ZERO && bad == 0) << column;
             (decoder.versions[column], decoder.sheet.good[column]) = (stripe, !(holes | bad));
+            // The read may not need this block, but the next failure would.
+            if let Some((p, group)) = decoder.reader.filter(|_| bad & !lost != 0)
+                && self.pieces.is_used(p)
+                && self.pieces[p].decoder == Some(n as u8)
+                && self.pieces[p].base().is_none()
+                && self.group_beneath(p) == Some(group)
+            {
+                let (chunk, region) = self.pieces[p].place();
+                self.repair_row(group, group.scheme.row(chunk, region));
+            }
         }
         self.decode(n, out);
         if self.coding.decoders.all[n].out == 0

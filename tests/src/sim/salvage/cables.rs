@@ -15,6 +15,9 @@ use super::{CHUNKS, DISKS, NAME, Story, first_blocks};
 use crate::sim::common::coded;
 use crate::sim::common::run::{Run, guarded, note};
 
+/// Contents count from here. A sector is found by its content, and without this bit the parity of two blocks could equal a third.
+const MARK: u64 = 1 << 40;
+
 struct BadSector {
     /// The block of the volume, what it held, and the disk and its block.
     block: u64,
@@ -115,7 +118,10 @@ impl Story {
     fn with_cables(seed: u64, trace: bool) -> Self {
         let mut rig = Rig::new(seed, DISKS, trace);
         rig.waits_for_old_copies = true;
-        Story::new(rig)
+        Story {
+            counter: MARK,
+            ..Story::new(rig)
+        }
     }
 
     fn create(&mut self) {
@@ -168,7 +174,7 @@ pub fn a_returning_disk_repairs_the_bad_sector_that_was_found(seed: u64) {
     story.create();
     story.rig.pass(8_000);
     story.rig.close(1);
-    assert!(story.rig.spoil(1).is_some());
+    assert!(story.rig.spoil(MARK + 1).is_some());
     story.rig.failed.insert(Disk(uuid(1)));
     story.rig.pass(40_000);
     story.rig.open(1);
@@ -188,7 +194,7 @@ pub fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column(seed: u64) {
     story.write(OpKind::Write, 2 * BLOCKS_PER_EXTENT as u64, BLOCKS_PER_EXTENT);
     story.write(OpKind::Write, 3 * BLOCKS_PER_EXTENT as u64, BLOCKS_PER_EXTENT);
     story.rig.pass(600);
-    let (source, _) = story.rig.spoil(1).expect("it was written");
+    let (source, _) = story.rig.spoil(MARK + 1).expect("it was written");
     let mut homes = story
         .volume()
         .columns
@@ -206,6 +212,25 @@ pub fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column(seed: u64) {
     story.rig.pass(100_000);
     story.rig.open(away);
     story.rig.until("the volume heals", Story::is_whole);
+    story.check_all(&[]);
+}
+
+/// A new owner reads a block, and checks it against a parity that has rotted. Afterwards that parity is needed.
+pub fn a_bad_parity_that_a_read_has_met_is_repaired(seed: u64) {
+    let mut story = Story::with_cables(seed, false);
+    story.is_coded = true;
+    story.create();
+    story.rig.pass(8_000);
+    // This is the parity of the blocks 14 and 30.
+    story.rig.spoil(15 ^ 31).expect("the stripe was written");
+    story.rig.replace_owners();
+    story
+        .rig
+        .request(NAME, OpKind::Read, 14, 1)
+        .expect("the block is intact");
+    story.rig.pass(3_000);
+    let data = story.volume().columns.whole(0).expect("it was built").disk;
+    story.rig.close(data.0.0 as usize - 1);
     story.check_all(&[]);
 }
 
