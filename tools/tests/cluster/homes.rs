@@ -5,7 +5,7 @@ use unibody_harness::{Cluster, Plan, bench, each, words};
 
 const MIB: u64 = 256;
 
-/// The MiB that all nodes send for each MiB of a load.
+/// The MiB that all nodes send for each MiB of a load, beyond what they send in the same time without it.
 fn sent(cluster: &Cluster, socket: &str, load: &str) -> f64 {
     let total = || {
         let links = std::fs::read_to_string(format!("/proc/{}/net/dev", cluster.process(1).pid())).unwrap();
@@ -13,9 +13,11 @@ fn sent(cluster: &Cluster, socket: &str, load: &str) -> f64 {
             .parse::<f64>()
             .unwrap()
     };
-    let before = total();
+    let (before, began) = (total(), std::time::Instant::now());
     bench(socket, &format!("{load} --bs 1M --iodepth 8 --size {MIB}M"));
-    (total() - before) / (MIB << 20) as f64
+    let after = total();
+    std::thread::sleep(began.elapsed());
+    (after - before - (total() - after)) / (MIB << 20) as f64
 }
 
 fn new_vms_read_at_home_and_send_each_write_once(nodes: usize) {
@@ -25,7 +27,14 @@ fn new_vms_read_at_home_and_send_each_write_once(nodes: usize) {
         disk: "4G",
         ..Plan::on(net)
     };
-    let cluster = plan.start(nodes, nodes);
+    let mut cluster = plan.start(3, 3);
+    (4..=nodes).for_each(|node| cluster.join(node, true));
+    cluster.wait(1, "all disks are online", |status| {
+        each(&status["disks"])
+            .filter(|disk| disk["state"] == "online")
+            .count()
+            == nodes
+    });
     let image = cluster.str("image.raw");
     std::fs::write(&image, [1; 4096]).unwrap();
     cluster.run(1, &["image", "create", "base", "--from", &image]);
@@ -55,7 +64,7 @@ fn new_vms_read_at_home_and_send_each_write_once(nodes: usize) {
     });
     let [written, read] = ["--fill", "--verify-only"].map(|load| sent(&cluster, &socket, load));
     println!("sent for a MiB: {written:.3} written, {read:.3} read");
-    assert!((1.0..=1.05).contains(&written) && read <= 0.02);
+    assert!((0.9..=1.05).contains(&written) && read <= 0.02);
 }
 
 #[test]

@@ -221,12 +221,12 @@ pub fn a_bad_parity_that_a_read_has_met_is_repaired(seed: u64) {
     story.is_coded = true;
     story.create();
     story.rig.pass(8_000);
-    // This is the parity of the blocks 14 and 30.
-    story.rig.spoil(15 ^ 31).expect("the stripe was written");
+    // This is the parity of the blocks 2575 and 2591, and of no others.
+    story.rig.spoil(48 ^ 64).expect("the stripe was written");
     story.rig.replace_owners();
     story
         .rig
-        .request(NAME, OpKind::Read, 14, 1)
+        .request(NAME, OpKind::Read, 2575, 1)
         .expect("the block is intact");
     story.rig.pass(3_000);
     let data = story.volume().columns.whole(0).expect("it was built").disk;
