@@ -465,9 +465,10 @@ fn has_move(state: &State, table: &PlacementTable<'_>) -> bool {
                     .any(|&way| may_move(state, table, (volume, slots), way))
             })
     };
-    let mut owned = state.volumes.values().filter(|volume| volume.owner.is_some());
+    let is_owned = |volume: &&std::sync::Arc<Volume>| volume.owner.is_some();
     targets.iter().any(|some| !some.is_empty())
-        && owned.any(|volume| volume.chunks.lists().any(|(slots, _)| can_move(volume, slots)))
+        && (state.volumes.values().filter(is_owned))
+            .any(|volume| volume.chunks.lists().any(|(slots, _)| can_move(volume, slots)))
 }
 
 /// The index of the chunk that is best moved from one disk to another.
