@@ -365,6 +365,7 @@ Input::Changed
             over: true,
             has_later_volumes: self.catching_up.has_later_volumes,
             updated: self.catching_up.updated,
+            served: std::mem::take(&mut self.catching_up.served),
             ..CatchingUp::default()
         };
     }
