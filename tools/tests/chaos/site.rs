@@ -125,12 +125,12 @@ impl Site {
 
     /// Ends the nodes, and keeps their files. Returns the steps, the status and the ends of their logs.
     pub(super) fn abandon(self) -> String {
-        let mut text = self.log.take() + &self.run("status").unwrap_or_else(|error| error);
-        fs::write(
-            self.path("status.json"),
-            self.run("status --json").unwrap_or_default(),
-        )
-        .unwrap();
+        // The steps and the files are needed most when the node hangs.
+        let ask = |line| std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.run(line))).ok();
+        let status = ask("status").map(|said| said.unwrap_or_else(|error| error));
+        let json = status.as_ref().and_then(|_| ask("status --json")?.ok());
+        let mut text = self.log.take() + &status.unwrap_or_default();
+        fs::write(self.path("status.json"), json.unwrap_or_default()).unwrap();
         for Node { name, .. } in &self.nodes {
             let log = fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default();
             let lines: Vec<_> = log.lines().collect();

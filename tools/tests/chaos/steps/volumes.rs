@@ -354,7 +354,18 @@ pub(super) fn export_snapshot(w: &mut World) -> Outcome {
 /// The guests rest until all is coded that can be.
 pub(super) fn go_cold(w: &mut World) -> Outcome {
     w.stop_guests();
+    let mut due = Some(std::time::Instant::now() + Duration::from_secs(30));
     w.until_with_room("the coding comes to rest", |w| {
+        // A restored state that finds columns on the disks takes their code, with the default of an hour until data is cold.
+        if due.take_if(|due| *due < std::time::Instant::now()).is_some() {
+            for volume in each(&w.status["volumes"]).filter(|volume| {
+                volume["layout"]["code"] != "off" && volume["coded"]["regions_waiting"].as_u64() > Some(0)
+            }) {
+                w.site
+                    .ask(&format!("volume set {} --cold-after 1", text(&volume["name"])))
+                    .ok();
+            }
+        }
         let mut all = each(&w.status["volumes"]).map(|volume| &volume["coded"]);
         all.all(|coded| coded.is_null() || coded["is_surveyed"] == true && coded["regions_waiting"] == 0)
     });
