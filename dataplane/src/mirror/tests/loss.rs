@@ -98,12 +98,7 @@ fn differing_replicas_are_not_read_before_their_resync() {
 #[test]
 fn the_intact_replica_is_kept_if_another_loses_records_during_promotion() {
     let arena = Arena::new(1).unwrap();
-    let mut scene = Scene::equal_and_rebuilding(&arena);
-    scene.undecided = true;
-    scene.chunk(0).locked = 0;
-    scene.mirror.touch(0);
-    scene.pass(5_100, 6_000);
-    assert_eq!(scene.proposed.len(), 1);
+    let mut scene = Scene::promoting(&arena);
     scene.openings[1] += 1;
     scene.suspect.push((VolumeDisk(1), 0));
     scene.disk_goes(2);

@@ -32,12 +32,7 @@ fn a_replica_without_room_serves_when_the_one_that_took_the_write_is_dropped() {
 #[test]
 fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided() {
     let arena = Arena::new(1).unwrap();
-    let mut scene = Scene::equal_and_rebuilding(&arena);
-    scene.undecided = true;
-    scene.chunk(0).locked = 0;
-    scene.mirror.touch(0);
-    scene.pass(5_100, 6_000);
-    assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
+    let mut scene = Scene::promoting(&arena);
     scene.no_room.push(VolumeDisk(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.play();
@@ -52,12 +47,7 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
 #[test]
 fn a_replica_that_became_stale_during_its_promotion_gets_no_write() {
     let arena = Arena::new(1).unwrap();
-    let mut scene = Scene::equal_and_rebuilding(&arena);
-    scene.undecided = true;
-    scene.chunk(0).locked = 0;
-    scene.mirror.touch(0);
-    scene.pass(5_100, 6_000);
-    assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
+    let mut scene = Scene::promoting(&arena);
     scene.disk_goes(2);
     scene.silent.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);

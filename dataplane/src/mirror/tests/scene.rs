@@ -418,6 +418,17 @@ impl Scene {
         scene
     }
 
+    /// [`Scene::equal_and_rebuilding`] at six seconds, when the promotion is proposed but not decided.
+    pub(super) fn promoting(arena: &Arena) -> Self {
+        let mut scene = Scene::equal_and_rebuilding(arena);
+        scene.undecided = true;
+        scene.chunk(0).locked = 0;
+        scene.mirror.touch(0);
+        scene.pass(5_100, 6_000);
+        assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
+        scene
+    }
+
     pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::chunk::Chunk {
         self.mirror.load(c);
         &mut self.mirror.chunks[c as usize]
