@@ -420,6 +420,7 @@ fn verifies_that_wait_for_a_buffer_do_not_delay_reads() {
     assert!(!rig.disk.must_poll(), "the ring reports when a verify ends");
     let data = arena.payload(0);
     rig.submit(64, read_io(0, BLOCK, data, false));
+    rig.disk.end_batch(&mut rig.ring);
     assert_eq!(rig.ring.stats().requests, queued + 1);
     rig.drain();
     assert_eq!(rig.done.len(), 65);

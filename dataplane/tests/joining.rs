@@ -309,3 +309,82 @@ fn a_stripe_unit_is_read_in_one_operation_and_written_in_two_for_each_copy() {
         }
     }
 }
+
+/// Submits reads of so many blocks from these blocks on, each into the pages with the same numbers.
+fn read_blocks(rig: &mut Rig, memory: &Arena, reads: impl IntoIterator<Item = (usize, usize)>) {
+    rig.done.clear();
+    for (block, count) in reads {
+        let io = read_io((block * BLOCK) as u64, count * BLOCK, memory.payload(block), true);
+        rig.submit(block as u64, io);
+    }
+}
+
+#[test]
+fn reads_continue_across_small_gaps_and_writes_do_not() {
+    let (dir, mut memory) = (directory(), Arena::new(64).unwrap());
+    let mut rig = Rig::new(file(&dir.path().join("disk")));
+    let mut data = vec![0; 64 * BLOCK];
+    Dice(2).fill(&mut data);
+    rig.write(0, &data);
+    for (reads, operations) in [
+        (&[(0, 1), (2, 3), (6, 1), (13, 2)][..], 1),
+        (&[(0, 1), (9, 1)], 1),
+        (&[(0, 1), (10, 1)], 2),
+        (&[(0, 1), (6, 1), (12, 1)], 2),
+        (&[(4, 1), (2, 1)], 2),
+    ] {
+        memory.bytes_mut(0, 64).fill(0);
+        read_blocks(&mut rig, &memory, reads.iter().copied());
+        assert_eq!(
+            finish(&mut rig),
+            (operations, vec![Ok(()); reads.len()]),
+            "{reads:?}"
+        );
+        let mut expected = vec![0; 64 * BLOCK];
+        for &(block, count) in reads {
+            let range = block * BLOCK..(block + count) * BLOCK;
+            expected[range.clone()].copy_from_slice(&data[range]);
+        }
+        assert!(memory.bytes(0, 64) == expected, "{reads:?}");
+    }
+    submit(&mut rig, 2, |offset, page| {
+        write_io(offset / 16 * 17, &memory, page)
+    });
+    assert_eq!(finish(&mut rig).0, 2);
+    rig.done.clear();
+    assert!(rig.read(LEN.into(), BLOCK) == data[EXTENT..][..BLOCK]);
+}
+
+#[test]
+fn every_run_gets_scratch_memory_and_gives_it_back() {
+    let (dir, memory) = (directory(), Arena::new(4096).unwrap());
+    let mut rig = Rig::new(file(&dir.path().join("disk")));
+    // Each pair is a run, and the disk takes 128 pairs at a time.
+    for _ in 0..3 {
+        read_blocks(
+            &mut rig,
+            &memory,
+            (0..128).flat_map(|n| [(32 * n, 1), (32 * n + 2, 1)]),
+        );
+        assert_eq!(finish(&mut rig), (128, vec![Ok(()); 256]));
+    }
+}
+
+#[test]
+fn a_bad_or_missing_gap_fails_no_read_and_hides_no_short_one() {
+    let (dir, memory) = (directory(), Arena::new(16).unwrap());
+    let mut rig = Rig::new(file(&dir.path().join("disk")));
+    // The second result is what both reads have without their gap.
+    for result in [-libc::EIO, 2 * BLOCK as i32] {
+        read_blocks(&mut rig, &memory, [(0, 1), (3, 1)]);
+        rig.disk.end_batch(&mut rig.ring);
+        let mut events = Vec::new();
+        while rig.ring.reap(&mut events) == 0 {
+            rig.ring.wait(None).unwrap();
+        }
+        rig.disk
+            .complete(&mut rig.ring, events[0].tag.index, result, &mut rig.done);
+        assert!(rig.done.is_empty(), "each read is repeated");
+        assert_eq!(finish(&mut rig), (2, vec![Ok(()); 2]));
+    }
+}

@@ -151,8 +151,8 @@ fn disks_allocate_nothing_and_share_system_calls() {
         let enters = stats.enters - before.1.enters;
         match name {
             "null" | "memory" | "faulty, off" => assert_eq!(enters, 0, "{name} needs no system call"),
-            // In each round five writes share a request.
-            "file" => assert!(stats.completions - before.1.completions >= ios - 20 * 4 && enters > 0),
+            // In each round five writes share a request, and two reads may.
+            "file" => assert!(stats.completions - before.1.completions >= ios - 20 * 5 && enters > 0),
             _ => {}
         }
     }

@@ -3,7 +3,7 @@
 //! An I/O becomes a single kernel request if its memory allows: a registered buffer, one contiguous piece, or a vector.
 //! Misaligned or heavily scattered memory goes through a bounce buffer, one extent at a time, and so does `Verify`.
 //! Short transfers are continued. Ranges of an extent or more are zeroed by deallocating them, shorter ones by writing
-//! zeros. Large adjacent I/Os share a request (`uring/join.rs`).
+//! zeros. Neighbouring reads and large adjacent I/Os share a request (`uring/join.rs`).
 //!
 //! Invariants: at most [`QUEUE_MAX`] I/Os are in flight, of which at most [`DEPTH`] are in the kernel; the rest is
 //! queued. An I/O that waits for a bounce buffer or for deallocations delays only I/Os that need the same resource, not
@@ -30,7 +30,7 @@ use crate::ids::{BLOCK, EXTENT};
 use crate::memory::{Arena, Payload};
 use crate::reactor::{Kind, Ring, Tag};
 use crate::replica::Crcs;
-use join::Run;
+use join::{GAPS_MAX, Run, SCRATCHES};
 
 /// I/Os of one disk that are in the kernel at a time.
 pub const DEPTH: usize = 256;
@@ -84,6 +84,9 @@ struct Op {
     again: u8,
     /// The next operation of the same run.
     next: Option<u16>,
+    /// In the first operation of a run: the bytes of its request, and the scratch memory for its gaps.
+    run_len: u32,
+    scratch: Option<u16>,
     crcs: Crcs,
     pieces: [libc::iovec; PIECES_MAX],
 }
@@ -117,6 +120,9 @@ pub struct UringDisk {
     memory: ManuallyDrop<Arena>,
     attached: bool,
     bounces: Vec<u16>,
+    /// The memory for the gaps of runs, and its free parts. A part takes no memory until it is used.
+    scratch: ManuallyDrop<Arena>,
+    scratches: Vec<u16>,
     /// First entry of [`ZERO_MODES`] that has not been refused.
     zero_mode: usize,
     iopoll: Option<Polled>,
@@ -142,6 +148,8 @@ impl UringDisk {
             full: false,
             again: 0,
             next: None,
+            run_len: 0,
+            scratch: None,
             crcs: Crcs::default(),
             pieces: [NO_IOVEC; PIECES_MAX],
         };
@@ -165,6 +173,8 @@ impl UringDisk {
             memory: ManuallyDrop::new(Arena::new((BOUNCES + 1) * (EXTENT / BLOCK))?),
             attached: false,
             bounces: (0..BOUNCES as u16).rev().collect(),
+            scratch: ManuallyDrop::new(Arena::new(SCRATCHES * GAPS_MAX / BLOCK)?),
+            scratches: (0..SCRATCHES as u16).rev().collect(),
             zero_mode: 0,
             iopoll: None,
             want_iopoll,
@@ -398,8 +408,8 @@ impl UringDisk {
     }
 
     fn push(&mut self, ring: &mut Ring, entry: squeue::Entry, index: u16) -> Result<(), Lack> {
-        // SAFETY: the entry refers to the payload, which the caller keeps valid until completion, or to a bounce buffer
-        // or the zeros, which live until `detach`. The vector is part of the operation, which is boxed, so never moves,
+        // SAFETY: the entry refers to the payload, which the caller keeps valid until completion, or to a bounce buffer,
+        // scratch memory or the zeros, which live until `detach`. The vector is part of the operation, which is boxed, so never moves,
         // and is not reused before it completes. The descriptor stays open as long as this disk, which outlives its
         // I/Os.
         unsafe { ring.push(entry, self.tag(index)) }.map_err(|_| Lack::Room)
@@ -578,7 +588,10 @@ impl Drop for UringDisk {
     fn drop(&mut self) {
         if !self.attached && self.in_flight() == 0 {
             // SAFETY: the memory is dropped only here. It is not registered with any ring, and no I/O uses it.
-            unsafe { ManuallyDrop::drop(&mut self.memory) };
+            unsafe {
+                ManuallyDrop::drop(&mut self.memory);
+                ManuallyDrop::drop(&mut self.scratch);
+            }
         }
     }
 }

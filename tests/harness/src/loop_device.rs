@@ -19,6 +19,8 @@ pub struct LoopDevice {
 pub struct DeviceCounts {
     /// Reads.
     pub reads: u64,
+    /// Their bytes.
+    pub bytes_read: u64,
     /// Writes of data. Flushes that the kernel has merged into another one count here too.
     pub writes: u64,
     /// Bytes of the writes.
@@ -34,6 +36,7 @@ impl DeviceCounts {
     pub fn since(self, before: Self) -> Self {
         DeviceCounts {
             reads: self.reads - before.reads,
+            bytes_read: self.bytes_read - before.bytes_read,
             writes: self.writes.saturating_sub(before.writes),
             bytes_written: self.bytes_written - before.bytes_written,
             flushes: self.flushes - before.flushes,
@@ -103,6 +106,7 @@ impl LoopDevice {
         };
         DeviceCounts {
             reads: field(0),
+            bytes_read: field(2) * 512,
             // The kernel counts the request for a flush also as a write of no bytes.
             writes: field(4).saturating_sub(field(15)),
             bytes_written: field(6) * 512,

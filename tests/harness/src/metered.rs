@@ -26,6 +26,8 @@ pub struct Metered {
 pub struct Cost {
     /// Device reads.
     pub reads: f64,
+    /// Their KiB.
+    pub read_kib: f64,
     /// KiB written to the devices. The kernel counts zeroing too.
     pub written_kib: f64,
     /// Device flushes.
@@ -78,6 +80,21 @@ impl Metered {
         self.cluster.attach(node, volume)
     }
 
+    /// Creates a stopped VM from an image, and attaches its volume to its home, or else to `node`. Returns the socket.
+    pub fn create_vm(&self, node: usize, name: &str, image: &str, bytes: u64) -> String {
+        self.run(
+            node,
+            &format!(
+                "vm create {name} --image {image} --disk {bytes} --no-start --no-cloud-init --network none"
+            ),
+        );
+        let status = self.cluster.status(1);
+        let home = each(&status["vms"])
+            .find(|vm| vm["name"] == name)
+            .and_then(|vm| vm["home"]["node"].as_str());
+        self.attach(home.map_or(node, |home| home[1..].parse().unwrap()), name)
+    }
+
     /// Creates a volume in two copies on the first node. Returns its socket.
     pub fn create(&self, volume: &str, bytes: u64) -> String {
         self.run(1, &format!("volume create {volume} --size {bytes} --mirror 2"));
@@ -86,7 +103,10 @@ impl Metered {
 
     /// Backs up a volume to the repository `./VOLUME`. Returns the MiB that it has read.
     pub fn back_up(&self, node: usize, volume: &str) -> f64 {
-        let report = self.run(node, &format!("backup run {volume} --to ./{volume} --json"));
+        let report = self.run(
+            node,
+            &format!("backup run {volume} --volume --to ./{volume} --json"),
+        );
         serde_json::from_str::<Value>(&report).unwrap()["read"]
             .as_f64()
             .unwrap()
@@ -124,14 +144,15 @@ impl Metered {
         let share = |at: usize| (after[at] - before[at]) as f64 / units as f64;
         Cost {
             reads: share(0),
+            read_kib: share(4) / 1024.0,
             written_kib: share(1) / 1024.0,
             flushes: share(2),
             sent_kib: share(3) / 1024.0,
         }
     }
 
-    /// Reads, bytes written, flushes and bytes sent.
-    fn totals(&self) -> [u64; 4] {
+    /// Reads, bytes written, flushes, bytes sent and bytes read.
+    fn totals(&self) -> [u64; 5] {
         let devices = self.devices.each_ref().map(LoopDevice::counts_at_rest);
         let links = fs::read_to_string(format!("/proc/{}/net/dev", self.cluster.process(1).pid())).unwrap();
         [
@@ -139,6 +160,7 @@ impl Metered {
             devices.iter().map(|counts| counts.bytes_written).sum(),
             devices.iter().map(|counts| counts.flushes).sum(),
             words(links.split_once("lo:").unwrap().1)[0].parse().unwrap(),
+            devices.iter().map(|counts| counts.bytes_read).sum(),
         ]
     }
 }

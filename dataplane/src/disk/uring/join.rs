@@ -1,7 +1,10 @@
 //! Joins adjacent reads, writes or deallocations of one batch into a *run*, which is one kernel request.
 //!
-//! Only a large I/O opens a run. The run starts when it is full, when another one opens, or when the batch ends. Each I/O
+//! A read or a large I/O opens a run. The run starts when it is full, when another one opens, or when the batch ends. Each I/O
 //! keeps its operation, its checksums and its completion; the first operation has the vector and the tag.
+//!
+//! A run of reads also continues across small gaps, as those between the blocks of a record in a clone. Each gap is read into
+//! scratch pages of its own, because btrfs and integrity layers verify data in its destination.
 //!
 //! After a short transfer or a failed read, each I/O is repeated alone, so a bad block fails only its own read. A failed
 //! write is never repeated: all its I/Os fail.
@@ -12,11 +15,15 @@ use crate::disk::{Completion, Disk, Io, IoError};
 use crate::ids::EXTENT;
 use crate::reactor::Ring;
 
-/// The smallest I/O that opens a run, bytes.
+/// The smallest write or deallocation that opens a run, bytes.
 const OPEN_MIN: u32 = EXTENT as u32 / 2;
-/// Most I/Os of a run. None is longer than an extent.
+/// A run is full with so many I/Os and gaps. None is longer than an extent.
 const RUN_MAX: usize = 16;
-const _: () = assert!(RUN_MAX <= PIECES_MAX);
+const _: () = assert!(RUN_MAX < PIECES_MAX);
+/// Most bytes in all gaps of a run.
+pub(super) const GAPS_MAX: usize = 32 << 10;
+/// Most runs with gaps at a time. Each has two operations or more.
+pub(super) const SCRATCHES: usize = super::DEPTH / 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -40,12 +47,24 @@ pub(super) struct Run {
     whole: Part,
     first: u16,
     last: u16,
+    /// Its I/Os and gaps, and the bytes of the gaps.
     count: usize,
+    gaps: usize,
 }
 
 impl Run {
-    fn is_continued_by(&self, part: &Part) -> bool {
-        (self.whole.action, self.whole.offset + u64::from(self.whole.len)) == (part.action, part.offset)
+    /// The bytes between it and a part, if that can continue it.
+    #[inline]
+    fn gap(&self, part: &Part) -> Option<usize> {
+        let gap = part
+            .offset
+            .checked_sub(self.whole.offset + u64::from(self.whole.len))? as usize;
+        let most = if part.action == Action::Read {
+            GAPS_MAX - self.gaps
+        } else {
+            0
+        };
+        (self.whole.action == part.action && gap <= most).then_some(gap)
     }
 }
 
@@ -58,7 +77,36 @@ fn len_of(io: &Io) -> u32 {
     }
 }
 
+/// Whether an I/O may open a run.
+#[inline]
+fn opens(io: &Io) -> bool {
+    matches!(io, Io::Read { .. }) || len_of(io) >= OPEN_MIN
+}
+
 impl UringDisk {
+    /// Adds a gap of so many bytes to a run.
+    fn bridge(&mut self, run: &mut Run, gap: usize) {
+        let first = &mut self.ops[usize::from(run.first)];
+        first.scratch = first.scratch.or_else(|| self.scratches.pop());
+        let scratch = usize::from(first.scratch.expect("there is one for each run"));
+        first.pieces[run.count] = libc::iovec {
+            iov_base: self
+                .scratch
+                .span()
+                .0
+                .wrapping_add(scratch * GAPS_MAX + run.gaps)
+                .cast(),
+            iov_len: gap,
+        };
+        (run.count, run.gaps) = (run.count + 1, run.gaps + gap);
+        run.whole.len += gap as u32;
+    }
+
+    /// Frees the scratch memory of a run that is not in the kernel.
+    fn free_scratch(&mut self, first: u16) {
+        self.scratches.extend(self.ops[usize::from(first)].scratch.take());
+    }
+
     /// The range and the memory of an accepted I/O, if it can be part of a run.
     fn part(&self, io: &Io) -> Option<(Part, *mut u8)> {
         let len = len_of(io);
@@ -81,13 +129,13 @@ impl UringDisk {
     /// Whether an accepted I/O would join the open run.
     pub(super) fn continues_run(&self, io: &Io) -> bool {
         let both = self.run.zip(self.part(io));
-        both.is_some_and(|(run, (part, _))| run.is_continued_by(&part))
+        both.is_some_and(|(run, (part, _))| run.gap(&part).is_some())
     }
 
     /// Adds a new operation to a run. Returns false if it has to start alone.
     #[inline]
     pub(super) fn join(&mut self, ring: &mut Ring, index: u16) -> bool {
-        (self.run.is_some() || len_of(&self.ops[usize::from(index)].io) >= OPEN_MIN) && self.add(ring, index)
+        (self.run.is_some() || opens(&self.ops[usize::from(index)].io)) && self.add(ring, index)
     }
 
     #[inline(never)]
@@ -96,15 +144,18 @@ impl UringDisk {
             return false;
         };
         let deallocates = matches!(part.action, Action::Deallocate(_));
-        let run = match self.run {
-            Some(mut run) if run.is_continued_by(&part) => {
+        let run = match self.run.and_then(|run| Some((run, run.gap(&part)?))) {
+            Some((mut run, gap)) => {
+                if gap > 0 {
+                    self.bridge(&mut run, gap);
+                }
                 self.ops[usize::from(run.last)].next = Some(index);
                 (run.last, run.count) = (index, run.count + 1);
                 run.whole.len += part.len;
                 run
             }
-            _ if part.len < OPEN_MIN => return false,
-            _ => {
+            None if !opens(&self.ops[usize::from(index)].io) => return false,
+            None => {
                 self.end_batch(ring);
                 if deallocates && self.allocates == ALLOCATES_MAX {
                     return false;
@@ -115,6 +166,7 @@ impl UringDisk {
                     first: index,
                     last: index,
                     count: 1,
+                    gaps: 0,
                 }
             }
         };
@@ -129,7 +181,7 @@ impl UringDisk {
             iov_len: part.len as usize,
         };
         self.run = Some(run);
-        if run.count == RUN_MAX {
+        if run.count >= RUN_MAX {
             self.end_batch(ring);
         }
         true
@@ -138,6 +190,7 @@ impl UringDisk {
     /// Queues the request of a run. If the ring is full, its operations start later, each alone.
     pub(super) fn start_run(&mut self, ring: &mut Ring, run: Run) {
         let Part { action, offset, len } = run.whole;
+        self.ops[usize::from(run.first)].run_len = len;
         let pushed = if let Action::Deallocate(mode) = action {
             // `fallocate` counts it again.
             self.allocates -= 1;
@@ -153,6 +206,7 @@ impl UringDisk {
         };
         if pushed.is_err() {
             self.full = true;
+            self.free_scratch(run.first);
             let unlink = |&index: &u16| self.ops[usize::from(index)].next.take();
             self.stalled
                 .extend(std::iter::successors(Some(run.first), unlink));
@@ -161,15 +215,14 @@ impl UringDisk {
 
     /// The request of the run that begins with operation `first` ended with `result`.
     pub(super) fn run_ended(&mut self, ring: &mut Ring, first: u16, result: i32, done: &mut Vec<Completion>) {
+        self.free_scratch(first);
         let op = |index: u16| &self.ops[usize::from(index)];
-        let ops = std::iter::successors(Some(op(first)), |before| before.next.map(op));
-        let len: u32 = ops.map(|op| len_of(&op.io)).sum();
         let deallocates = matches!(op(first).step, Step::Allocate(_));
         let is_repeated = if result < 0 {
             // The store must hear that a device was gone, even if it is back.
             matches!(op(first).io, Io::Read { .. }) && io_error(-result) != IoError::Gone
         } else {
-            !deallocates && result as u32 != len
+            !deallocates && result as u32 != op(first).run_len
         };
         let mut next = Some(first);
         while let Some(index) = next {
