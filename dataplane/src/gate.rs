@@ -269,9 +269,14 @@ impl Gate {
         self.paid_ns[0].max(self.paid_ns[1]) / 1000
     }
 
+    /// Whether the limit allows no request now.
+    pub fn is_at_limit(&self, now_us: u64) -> bool {
+        now_us < self.opens_us()
+    }
+
     /// Whether a request may pass, beside a cost of `passed` that has not begun yet.
     pub fn is_open(&self, now_us: u64, passed: u32) -> bool {
-        now_us >= self.opens_us()
+        !self.is_at_limit(now_us)
             && self
                 .share
                 .as_ref()

@@ -30,4 +30,5 @@ pub mod stamp;
 mod status;
 pub mod store;
 pub mod stripe;
+pub mod waits;
 pub mod wire;

@@ -17,6 +17,7 @@ use crate::mirror::{Correction, Damage, Divergence, Verification};
 use crate::replica::{ChunkRef, Header, Reply, Request};
 use crate::status::ShardStatus;
 use crate::store::{Position, Store};
+use crate::waits::{ReactorWaits, Waits};
 use crate::wire::handshake::Peer;
 use crate::wire::lane::Lane;
 
@@ -94,6 +95,10 @@ pub(crate) enum Command {
     Limit(VolumeIndex, crate::gate::Limit),
     Status(mpsc::Sender<ShardStatus>),
     StatusWithoutVolumes(mpsc::Sender<ShardStatus>),
+    Waits(
+        Vec<VolumeIndex>,
+        mpsc::Sender<(ReactorWaits, Vec<(VolumeIndex, Waits)>)>,
+    ),
     Stop,
 }
 
@@ -175,6 +180,8 @@ pub struct DiskUp {
     pub inline: bool,
     /// This is a null disk, so write data need not be copied.
     pub null: bool,
+    /// It is a hard disk.
+    pub seeks: bool,
 }
 
 /// Identifies a guest's queue while it runs.

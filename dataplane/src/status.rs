@@ -33,6 +33,8 @@ pub struct ReactorStats {
     pub turns: u64,
     /// Of these, turns that found work.
     pub busy_turns: u64,
+    /// Their time, microseconds.
+    pub busy_us: u64,
     /// Times it slept.
     pub sleeps: u64,
     /// Calls of `io_uring_enter`.
@@ -87,6 +89,9 @@ pub struct LinkStatus {
     pub connected: bool,
     /// Outstanding requests.
     pub pending: usize,
+    /// The sum of their times, microseconds: at a client until their answers came, and at a server until their disks answered. The
+    /// difference between both ends is the time on the link.
+    pub pending_us: u64,
     /// Counters.
     pub counts: LinkCounts,
 }

@@ -623,6 +623,7 @@ pub(crate) fn memory_disk(index: u16, uuid: u128, boot: u128) -> (DiskUp, DiskSe
         power: POWER,
         inline: true,
         null: false,
+        seeks: false,
     };
     let (store, disk) = new_store(up.uuid, up.boot, 256 << 20, 16 << 20);
     (up, DiskService::Store(Box::new(store), Box::new(disk)))

@@ -107,6 +107,7 @@ impl Opened {
             power: self.power,
             inline: self.inline,
             null: self.kind == DiskKind::Null,
+            seeks: false,
         }
     }
 }

@@ -426,6 +426,16 @@ impl Queue {
         work
     }
 
+    /// The requests that the driver has offered, and that are not taken yet.
+    pub fn waiting(&self) -> u64 {
+        let offered = || self.ring.avail_idx().wrapping_sub(self.next_avail);
+        if self.broken {
+            0
+        } else {
+            offered().min(self.ring.size()).into()
+        }
+    }
+
     /// Tells the driver that it need not kick while the queue is polled. A few kicks may come all the same.
     pub fn disarm(&mut self) {
         self.armed = false;

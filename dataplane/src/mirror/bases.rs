@@ -112,7 +112,7 @@ impl Mirror {
             let cost = (
                 disk.avoided_until > self.now,
                 self.disk_of_run(p) != Some(d),
-                disk.out + if disk.near { 0 } else { self.far_for(p) },
+                disk.out + disk.handicap(self.far_for(p)),
             );
             (disk.sealed && !there.lost).then_some((cost, slot, d))
         });

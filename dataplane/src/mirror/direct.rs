@@ -87,8 +87,10 @@ impl Mirror {
         self.disks[usize::from(disk.0)].note_answer(at.unwrap_or(self.now), self.now);
     }
 
-    /// Has the region of a block verified, because a direct read of it was bad. The retry may go to another replica.
-    pub fn verify_block(&mut self, block: u64) {
+    /// Has the region of a block verified, because a direct read of it from `disk` was bad. The retry goes to that disk first, so
+    /// that the damage is counted as that of any other read.
+    pub fn verify_block(&mut self, block: u64, disk: VolumeDisk) {
+        self.suspect_disk = Some(disk.0);
         let place = self.config.geometry.piece(block, 1);
         self.load(place.chunk);
         self.check_region((

@@ -16,6 +16,10 @@ use crate::replica::{Age, Held};
 /// large cache takes long while reads go on. The same holds for requests that may have to wait for flushes.
 pub(super) const FLUSH_SILENCES: u64 = 10;
 
+/// A remote disk is read only when the local one has this many more outstanding requests. The network costs both nodes
+/// more than the disk access itself, and a disk handles dozens of requests concurrently.
+pub(super) const FAR: u32 = 32;
+
 /// The slots of a disk, as it has last told the owner.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Room {
@@ -80,6 +84,8 @@ pub(super) struct Disk {
     pub(super) power: PowerId,
     /// The disk is on this node, and preferred for reads.
     pub(super) near: bool,
+    /// It is a hard disk on this node.
+    pub(super) seeks: bool,
     /// Number of outstanding requests.
     pub(super) out: u32,
     /// Number of direct reads in flight.
@@ -142,6 +148,7 @@ impl Disk {
             boot: BootId::default(),
             power: PowerId::default(),
             near: true,
+            seeks: false,
             out: 0,
             direct: 0,
             tasks: [0; 2],
@@ -166,6 +173,16 @@ impl Disk {
             lost_unflushed: false,
             unassigned: Default::default(),
             room: Room::default(),
+        }
+    }
+
+    /// What is added to its load in the choice of a replica, if the network counts for `far` requests.
+    #[inline]
+    pub(super) fn handicap(&self, far: u32) -> u32 {
+        match self.near {
+            true if self.seeks => far - FAR,
+            true => 0,
+            false => far,
         }
     }
 

@@ -23,6 +23,12 @@ impl Mirror {
         self.pump(out);
     }
 
+    /// Says whether a disk is a hard disk on this node. Large reads then leave it as soon as small ones do.
+    pub fn set_seeks(&mut self, uuid: DiskUuid, seeks: bool) {
+        let d = usize::from(self.disks.place(uuid));
+        self.disks[d].seeks = seeks;
+    }
+
     /// A disk is unreachable: no request to it will be answered, and none touches memory of this volume any more.
     pub fn disk_down(&mut self, uuid: DiskUuid, out: &mut Vec<Effect>) {
         let d = usize::from(self.disks.place(uuid));

@@ -32,7 +32,7 @@
 //! * `coding`: the stripes beneath a coded volume.
 //! * `catch_up`: background work that is due.
 //! * `damage`: blocks without a valid copy.
-//! * `status`, and `rest`: when no tick is needed.
+//! * `status`; `waiting`: what operations wait for; `rest`: when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
 //! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
@@ -116,6 +116,7 @@ mod trust;
 mod types;
 mod verify;
 mod versions;
+mod waiting;
 mod walk;
 mod write;
 mod write_order;
@@ -143,7 +144,7 @@ use timeouts::Timeouts;
 pub use types::{
     Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
     DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
-    TASKS_USUAL, Verification, VolumeDisk,
+    TASKS_USUAL, Verification, VolumeDisk, Wait,
 };
 use versions::Versions;
 use write_order::WriteOrder;
@@ -180,6 +181,8 @@ pub struct Mirror {
     confirms: u32,
     /// The operation, extent and disk of the last read that was sent.
     last_read: (u32, u16, u16),
+    /// The disk of a bad direct read, until the next read is sent.
+    suspect_disk: Option<u16>,
     flushes: Flushes,
     edges: EdgeMemory,
     // Resync.
@@ -266,6 +269,7 @@ impl Mirror {
             leased: true,
             confirms: 0,
             last_read: (u32::MAX, 0, 0),
+            suspect_disk: None,
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
             tasks: Vec::new(),

@@ -7,14 +7,12 @@ use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request, Span};
 
 use super::chunk::slots;
+use super::disk::FAR;
 use super::piece::{Found, PieceKind, Stage};
 use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror, OpError};
 
-/// A remote disk is read only when the local one has this many more outstanding requests. The network costs both nodes
-/// more than the disk access itself, and a disk handles dozens of requests concurrently.
-pub(super) const FAR: u32 = 32;
-/// The same for a large read. It is one request for each extent, but far fewer device operations.
+/// [`FAR`] for a large read from flash. It is one request for each extent, but far fewer device operations.
 const FAR_IF_LARGE: u32 = 160;
 
 impl Mirror {
@@ -27,13 +25,13 @@ impl Mirror {
             return self.read_base(p, out);
         }
         let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
-        let mut candidates = self.sources(p);
+        let (mut candidates, suspect) = (self.sources(p), self.suspect_disk.take());
         if planted::on(Bug::ReadFromStale) {
             candidates |= self.chunks[c as usize].reachable & !tried;
         }
         let disk_of = |slot: u8| self.chunks[c as usize].slots[usize::from(slot)].disk;
         let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
-        let same = self.disk_of_run(p).and_then(slot_on);
+        let same = self.disk_of_run(p).or(suspect).and_then(slot_on);
         let Some(slot) = same.or_else(|| self.least_loaded_with(c, candidates, self.far_for(p))) else {
             if self.chunks[c as usize].all_asked(tried) && !self.compare_first(p) {
                 self.finish(p, Some(OpError::Io), out);
@@ -135,7 +133,7 @@ impl Mirror {
             let slot = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
             let disk = &self.disks[usize::from(self.chunks[c as usize].slots[usize::from(slot)].disk)];
-            let load = disk.out + disk.direct + if disk.near { 0 } else { far };
+            let load = disk.out + disk.direct + disk.handicap(far);
             if best.is_none_or(|(least, _)| load < least) {
                 best = Some((load, slot));
             }

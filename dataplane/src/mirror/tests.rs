@@ -19,7 +19,7 @@ mod summary;
 
 use scene::Scene;
 
-use super::read::FAR;
+use super::disk::FAR;
 use super::*;
 use crate::config::SlotState;
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, Generation};
@@ -99,6 +99,65 @@ fn a_fenced_owner_fails_its_unconfirmed_reads() {
         assert_eq!(scene.mirror.phase(), Phase::Fenced);
         assert_eq!(scene.done, [(OpId(0), Err(OpError::Gone), true)]);
     }
+}
+
+/// The disk of the last read that was sent.
+fn last_read(scene: &Scene) -> VolumeDisk {
+    let disk = |effect: &Effect| match effect {
+        Effect::Send {
+            disk,
+            request: Request::Read { .. },
+            ..
+        } => Some(*disk),
+        _ => None,
+    };
+    scene.out.iter().rev().find_map(disk).unwrap()
+}
+
+#[test]
+fn a_large_read_leaves_a_local_hard_disk_as_soon_as_a_small_one() {
+    for (seeks, expected) in [(false, 1), (true, 0)] {
+        let (mut scene, arena) = (Scene::new(), Arena::new(32).unwrap());
+        scene.mirror.disk_up(DiskUuid(1), false, &mut scene.out);
+        scene.mirror.set_seeks(DiskUuid(2), seeks);
+        scene.silent = vec![VolumeDisk(0), VolumeDisk(1)];
+        scene.mirror.disks[1].direct = FAR + 4;
+        scene.submit_at(0, OpKind::Read, 0..32 * BLOCK as u64, &arena);
+        assert_eq!(last_read(&scene), VolumeDisk(expected));
+    }
+}
+
+#[test]
+fn a_bad_direct_read_is_repeated_on_its_disk_although_that_is_the_busier_one() {
+    let (mut scene, arena) = (Scene::new(), Arena::new(1).unwrap());
+    scene.silent = vec![VolumeDisk(0), VolumeDisk(1)];
+    scene.mirror.disks[1].direct = 9;
+    scene.mirror.verify_block(1 << 10, VolumeDisk(1));
+    for (op, expected) in [(0, 1), (1, 0)] {
+        scene.submit(op, OpKind::Read, &arena);
+        assert_eq!(last_read(&scene), VolumeDisk(expected));
+    }
+}
+
+#[test]
+fn an_operation_counts_once_for_the_disks_or_the_earlier_write_that_it_waits_for() {
+    let (mut scene, arena) = (Scene::new(), Arena::new(1).unwrap());
+    let sample = |scene: &Scene| {
+        let mut found = Vec::new();
+        scene
+            .mirror
+            .sample_waits(10, |wait, time| found.push((wait, time)));
+        found.sort_by_key(|(wait, _)| format!("{wait:?}"));
+        found
+    };
+    let [first, second] = [0, 1].map(|disk| Wait::Disk(VolumeDisk(disk)));
+    scene.silent = vec![VolumeDisk(1)];
+    scene.submit(0, OpKind::Write, &arena);
+    assert_eq!(sample(&scene), [(first, 5), (second, 5)]);
+    scene.play();
+    scene.submit(1, OpKind::Write, &arena);
+    let overlap = Wait::Other(crate::waits::Cause::Overlap);
+    assert_eq!(sample(&scene), [(second, 10), (overlap, 10)]);
 }
 
 #[test]

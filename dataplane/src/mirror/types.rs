@@ -16,6 +16,22 @@ pub struct OpId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeDisk(pub u16);
 
+/// A finding of [`Mirror::sample_waits`](super::Mirror::sample_waits).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// An operation waits for a disk.
+    Disk(VolumeDisk),
+    /// It waits for something else.
+    Other(crate::waits::Cause),
+    /// Background work has a request at a disk.
+    Background {
+        /// The disk.
+        disk: VolumeDisk,
+        /// Whether the volume is restoring or moving copies.
+        is_rebuild: bool,
+    },
+}
+
 /// Identifies a request to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u32);

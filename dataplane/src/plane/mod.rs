@@ -31,6 +31,7 @@ use crate::reactor::contention::{ContentionMonitor, CoreContention, own_waiting}
 use crate::reactor::mailbox::{Sender, Waker, mailbox};
 use crate::reactor::pin::{Pinned, spawn_pinned};
 use crate::shard::{DiskActivity, ReactorSetup, Shard, StoppedReactor};
+use crate::waits::{ReactorWaits, Waits};
 
 /// Messages a reactor's mailbox holds.
 const MAILBOX: usize = 4096;
@@ -148,6 +149,13 @@ impl Plane {
     pub fn status_without_volumes(&self) -> Vec<ShardStatus> {
         (0..self.ports.len())
             .filter_map(|shard| self.ask(shard, Command::StatusWithoutVolumes))
+            .collect()
+    }
+
+    /// For each reactor: what its requests have waited for, and those of the volumes among `volumes` that it has.
+    pub fn waits(&self, volumes: &[VolumeIndex]) -> Vec<(ReactorWaits, Vec<(VolumeIndex, Waits)>)> {
+        (0..self.ports.len())
+            .filter_map(|shard| self.ask(shard, |reply| Command::Waits(volumes.to_vec(), reply)))
             .collect()
     }
 

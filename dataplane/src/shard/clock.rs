@@ -9,6 +9,9 @@ const CONNECT_MS: u64 = 1000;
 /// Most busy time that one sample adds to a disk. A longer interval would measure a pause of the process, not the disk.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
+/// The time between two samples of what requests wait for, microseconds. It is prime, so that it does not keep step with a guest's timer.
+const WAITS_US: u64 = 3_989;
+
 /// The cached time, and the deadlines of periodic work.
 pub(super) struct Clock {
     started: Instant,
@@ -20,6 +23,7 @@ pub(super) struct Clock {
     next_connect: u64,
     /// When [`Clock::sample`] was last called, microseconds.
     sampled_us: u64,
+    next_waits_us: u64,
 }
 
 impl Clock {
@@ -32,6 +36,7 @@ impl Clock {
             next_tick: 0,
             next_connect: 0,
             sampled_us: 0,
+            next_waits_us: 0,
         }
     }
 
@@ -56,6 +61,20 @@ impl Clock {
     #[inline]
     pub(super) fn polled_us(&self) -> u64 {
         self.turns_us[1]
+    }
+
+    /// The length of the turn before this one, microseconds. After a sleep it is zero.
+    #[inline]
+    pub(super) fn last_turn_us(&self) -> u64 {
+        self.now_us - self.turns_us[1]
+    }
+
+    /// If a sample of the waits is due, the time that it stands for.
+    #[inline]
+    pub(super) fn take_waits(&mut self) -> Option<u64> {
+        let time = (self.now_us.checked_sub(self.next_waits_us)? / WAITS_US + 1) * WAITS_US;
+        self.next_waits_us += time;
+        Some(time)
     }
 
     /// Reads the clock.

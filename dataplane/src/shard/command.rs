@@ -100,6 +100,7 @@ impl Shard {
             Command::StatusWithoutVolumes(reply) => {
                 reply.send(self.status_without_volumes()).ok();
             }
+            Command::Waits(volumes, reply) => drop(reply.send(self.report_waits(&volumes))),
             Command::Stop => self.stopping = true,
         }
     }

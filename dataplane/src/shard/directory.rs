@@ -145,6 +145,7 @@ impl Shard {
 
     /// Finds routes to the volume's unconnected disks, local or remote, and reports these disks as up to the mirror.
     pub(super) fn connect(&mut self, index: VolumeIndex) {
+        self.prepare_waits(index);
         let Some(volume) = self.volumes.get_mut(index) else {
             return;
         };
@@ -162,10 +163,10 @@ impl Shard {
             }
             if let Some(up) = self.directory.find(uuid) {
                 *route = Some(Route::Near(up.index, up.boot));
-                fresh.push((uuid, true));
+                fresh.push((uuid, true, up.seeks));
             } else if let Some(far) = self.links.reach(uuid) {
                 *route = Some(far);
-                fresh.push((uuid, false));
+                fresh.push((uuid, false, false));
             }
         }
         if volume.routes.iter().all(Option::is_some) {
@@ -183,8 +184,11 @@ impl Shard {
         };
         let (inline, null) = (all(&|up| up.inline), all(&|up| up.null));
         (volume.inline, volume.null) = (inline, null);
-        for (uuid, near) in fresh {
-            self.with_mirror(index, |mirror, out| mirror.disk_up(uuid, near, out));
+        for (uuid, near, seeks) in fresh {
+            self.with_mirror(index, |mirror, out| {
+                mirror.set_seeks(uuid, seeks);
+                mirror.disk_up(uuid, near, out);
+            });
         }
     }
 }

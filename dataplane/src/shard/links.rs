@@ -79,6 +79,7 @@ impl Links {
             leaving: false,
             settled: false,
             reason: None,
+            pending_us: 0,
         };
         let at = match self.all.iter().position(Option::is_none) {
             Some(at) => at,
@@ -128,6 +129,17 @@ impl Links {
         self.all.iter().flatten().any(|link| link.socket.is_some())
     }
 
+    /// Adds `time` for each request that a link is waiting for.
+    pub(super) fn sample(&mut self, time: u64) {
+        for link in self.all.iter_mut().flatten() {
+            let pending = match &link.end {
+                End::Client(client) => client.pending(),
+                End::Server(server) => server.at_disks(),
+            };
+            link.pending_us += time * pending as u64;
+        }
+    }
+
     pub(super) fn status(&self) -> Vec<LinkStatus> {
         let status = |link: &Link| {
             let (asks, pending, counts) = match &link.end {
@@ -140,6 +152,7 @@ impl Links {
                 asks,
                 connected: link.socket.is_some(),
                 pending,
+                pending_us: link.pending_us,
                 counts,
             }
         };

@@ -8,7 +8,7 @@
 //! * `volumes`, `schedule`, `lease`: this reactor's volumes, which of them get ticks, and whether they have the lease
 //! * `local_disks`, `disk_activity`: this reactor's disks, and which disks of the node are active
 //! * `directory`, `cuts`: which disks a volume can reach
-//! * `pacing`: how much the volumes may copy
+//! * `pacing`: how much the volumes may copy; `waits`: what their requests wait for
 //! * `route`: requests from owners to replicas, replies back, on this reactor and across; `address`: where a reply goes
 //! * `links`: the connections to and from other nodes
 //! * `mailboxes`, `command`: messages to and from other threads, and commands of the control threads
@@ -35,6 +35,7 @@ mod stalls;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod waits;
 mod work;
 
 use std::io;
@@ -63,6 +64,7 @@ use crate::reactor::contention::CoreContention;
 use crate::reactor::mailbox::{Receiver, Sender, Waker};
 use crate::reactor::{self, Idle, IdlePolicy, Prospect, Ring};
 use crate::status::ReactorStats;
+use crate::waits::ReactorWaits;
 
 /// Size of the ring's submission queue: most requests per turn.
 const RING_ENTRIES: u32 = 1024;
@@ -108,6 +110,7 @@ pub(crate) struct Shard {
     /// Turns without work since the last work or sleep.
     idle_turns: u32,
     stats: ReactorStats,
+    waits: ReactorWaits,
 }
 
 /// The memory of a reactor that has ended. Disks of other reactors may still be using it.
@@ -173,6 +176,7 @@ impl Shard {
                 core,
                 ..ReactorStats::default()
             },
+            waits: ReactorWaits::default(),
         })
     }
 
@@ -247,7 +251,12 @@ impl Shard {
         self.send_all();
         // The clock is read last, so that no request waits for that.
         if worked || self.idle_turns.is_multiple_of(IDLE_BLIND) {
+            let began_us = self.clock.now_us();
             self.clock.read();
+            if worked {
+                self.stats.busy_us += self.clock.now_us() - began_us;
+            }
+            self.sample_waits_if_due();
             if self.clock.is_tick_due() {
                 self.tick();
                 self.send_all();
@@ -407,6 +416,8 @@ impl Shard {
         let is_busy = self.has_in_flight() || self.pacing.is_awaited();
         self.wait(limited.min(if is_busy { SLEEP } else { SLEEP_IDLE }));
         self.sample_disks();
+        // The completions are not taken yet, so the requests are as they were during the sleep.
+        self.sample_waits_if_due();
         self.clock.begin_turn();
         self.mailboxes.waker().disarm();
     }

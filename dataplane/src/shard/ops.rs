@@ -125,6 +125,11 @@ impl Ops {
         self.free.len()
     }
 
+    /// The volume of an operation.
+    pub(super) fn volume(&self, id: u32) -> VolumeIndex {
+        self.slots[id as usize].volume
+    }
+
     /// Number of operations in flight.
     pub(super) fn active(&self) -> usize {
         self.slots.len() - self.free.len()
@@ -354,7 +359,9 @@ impl Shard {
         };
         let took_us = self.clock.now_us() - op.begun_us;
         self.queues.complete(op.queue, &op.request, completion, took_us);
-        self.count_latency(op.volume, op.request.kind, took_us);
+        let (volume, kind) = (op.volume, op.request.kind);
+        self.count_latency(volume, kind, took_us);
+        self.count_time(volume, kind, took_us);
     }
 
     fn free(&mut self, id: u32) {

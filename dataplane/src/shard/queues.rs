@@ -130,6 +130,15 @@ impl Queues {
         }
     }
 
+    /// The polled queues with their volumes. A queue whose gate is closed stays among them.
+    pub(super) fn polled(&self) -> impl Iterator<Item = (VolumeIndex, &Queue)> {
+        let slots = self
+            .polled
+            .iter()
+            .filter_map(|&id| self.slots[id as usize].as_ref());
+        slots.map(|slot| (slot.volume, &*slot.queue))
+    }
+
     pub(super) fn counts(&self) -> (u64, u64) {
         let all = self.by_key.len() as u64;
         (self.polled.len() as u64, all - self.polled.len() as u64)

@@ -149,6 +149,7 @@ fn up(index: u16, boot: u128) -> DiskUp {
         power: PowerId(1),
         inline: true,
         null: true,
+        seeks: false,
     }
 }
 

@@ -9,6 +9,7 @@ use crate::ids::{VOLUMES_MAX, Version, VolumeId, VolumeIndex};
 use crate::messages::{DiskUp, Pass, Removal, Verified};
 use crate::mirror::{Allowance, Limits, Mirror, MirrorStatus, Phase};
 use crate::pace::Guest;
+use crate::waits::Waits;
 
 use super::Shard;
 use super::cuts::Cuts;
@@ -40,6 +41,7 @@ pub(super) struct Volume {
     /// The cuts of snapshots that are not stable yet, and whom to tell.
     pub(super) stable_cuts: Vec<(Version, mpsc::Sender<()>)>,
     pub(super) guest: Guest,
+    pub(super) waits: Waits,
     /// All of the volume's disks complete I/O synchronously, so reads may go directly to guest memory.
     pub(super) inline: bool,
     /// All of the volume's disks are null disks, so writes need not be copied.
@@ -117,6 +119,7 @@ impl Shard {
             stalls: Stalls::default(),
             stable_cuts: Vec::new(),
             guest: Guest::default(),
+            waits: Waits::default(),
             inline: false,
             null: false,
             large: 0,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::OPS_MAX;
 use super::address::Address;
 use crate::disk::Completion;
-use crate::ids::{DISKS_MAX, DiskIndex, VolumeIndex};
+use crate::ids::{DISKS_MAX, DiskIndex, DiskUuid, VolumeIndex};
 use crate::memory::Payload;
 use crate::replica::Reply;
 use crate::{mirror, reactor, store};
@@ -53,6 +53,8 @@ pub(super) struct Work {
     pub(super) ring_events: Vec<reactor::Event>,
     /// Volumes with a cut that is not stable yet. These stay from turn to turn.
     pub(super) cutting: Vec<VolumeIndex>,
+    /// The disks at which the present sample of the waits has found background work.
+    pub(super) sampled_disks: Vec<DiskUuid>,
 }
 
 impl Work {
@@ -68,6 +70,7 @@ impl Work {
             merges: Vec::new(),
             ring_events: Vec::with_capacity(ring_events),
             cutting: Vec::new(),
+            sampled_disks: Vec::with_capacity(DISKS_MAX),
         }
     }
 

@@ -175,6 +175,12 @@ impl Server {
         self.slots.iter().all(|slot| slot.state != State::Working)
     }
 
+    /// The requests that have arrived, and that their disks have not answered.
+    pub fn at_disks(&self) -> usize {
+        let arriving = self.run.len() + usize::from(self.coming.is_some());
+        SLOTS.saturating_sub(self.free.len() + arriving + self.answered.len() + self.sending.len())
+    }
+
     /// Offers a disk to the peer, or withdraws it if `offer` is `None`.
     pub fn offer(&mut self, disk: u16, offer: Option<Offer>) {
         let at = usize::from(disk);

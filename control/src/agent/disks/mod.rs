@@ -503,7 +503,8 @@ impl Disks {
         self.entry(index).was_in_service = true;
         self.catching_up.served.insert(Disk(opened.uuid));
         let not_told = self.tell_missed(&mut opened);
-        let up = opened.up(index);
+        let mut up = opened.up(index);
+        up.seeks = context.store.view().state.class_of(Disk(up.uuid)) == "hdd";
         let added = context.plane.add_disk(up, opened.service);
         added.map_err(|error| NodeError::Wrong(error.to_string()))?;
         for notice in &opened.notices {

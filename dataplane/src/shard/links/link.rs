@@ -60,6 +60,8 @@ pub(super) struct Link {
     pub(super) settled: bool,
     /// Why the last connection ended.
     pub(super) reason: Option<String>,
+    /// See [`LinkStatus::pending_us`](crate::status::LinkStatus::pending_us).
+    pub(super) pending_us: u64,
 }
 
 /// The result of [`Link::poll`].

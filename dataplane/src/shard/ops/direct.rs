@@ -132,7 +132,7 @@ impl Shard {
             let is_good = served.store.count_direct(&located, completion);
             self.work.arrived.done.pop();
             self.mirror_of(id).answered_directly(disk.0, None);
-            self.judge(id, is_good);
+            self.judge(id, disk.0, is_good);
             return Some(());
         }
         self.direct.free.pop();
@@ -157,12 +157,12 @@ impl Shard {
 
     /// Continues a window whose blocks have not changed during its direct read.
     #[inline]
-    fn judge(&mut self, id: u32, is_good: bool) {
+    fn judge(&mut self, id: u32, disk: VolumeDisk, is_good: bool) {
         if is_good {
             return self.direct.read.push(id);
         }
         let block = self.ops.slots[id as usize].at / BLOCK as u64;
-        self.mirror_of(id).verify_block(block);
+        self.mirror_of(id).verify_block(block, disk);
         self.submit_read(id);
     }
 
@@ -185,7 +185,7 @@ impl Shard {
                     return self.submit_read(op);
                 };
                 let is_good = served.store.count_direct(&located, completion);
-                self.judge(op, is_good);
+                self.judge(op, flight.disk, is_good);
             }
             Flight::Behind(place) => {
                 if let Some(served) = self.local_disks.store_mut(disk) {

@@ -78,6 +78,11 @@ impl Lending {
         !self.waiting.is_empty()
     }
 
+    /// The operations that wait for buffers.
+    pub(in crate::shard) fn waiting(&self) -> impl Iterator<Item = u32> {
+        self.waiting.iter().copied()
+    }
+
     /// Schedules a retry of the waiting operations although no buffers were returned, so that they can time out.
     pub(in crate::shard) fn look_again(&mut self) {
         self.given = true;

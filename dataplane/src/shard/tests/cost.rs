@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 
-use super::served::Served;
+use super::served::{BATCH, Served, VOLUME};
 use crate::messages::Command;
 
 /// For each kind of request its instructions: `kind copies bytes depth instructions`.
@@ -127,4 +127,22 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
         is_usual && !found.is_empty(),
         "if these counts are intended, put them into {COUNTS}:\n{found}"
     );
+}
+
+/// A sample counts for 400 requests, as at 100,000 a second.
+#[test]
+fn the_counting_of_waits_adds_less_than_two_percent_to_the_cheapest_request() {
+    let mut served = Served::new(1);
+    served.offer(false, 4096);
+    let shard = &mut served.scene.shard;
+    let whole = count(|| {
+        shard.poll_queues();
+        shard.carry();
+        shard.publish_queues();
+    });
+    let each = whole.2 / u64::from(BATCH);
+    let counting = count(|| shard.count_time(VOLUME, crate::frontend::Kind::In, std::hint::black_box(9))).2;
+    let sample = count(|| shard.sample_waits(1)).2;
+    println!("{counting} of {each} instructions, and {sample} for a sample");
+    assert!((counting + sample.div_ceil(400)) * 50 <= each);
 }
