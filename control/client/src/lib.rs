@@ -52,6 +52,7 @@ pub mod variables;
 pub mod vm_control;
 pub mod vm_limit;
 pub mod vms;
+pub mod waits;
 
 pub use cluster::{Client, segment};
 pub use target::{Serving, Target};

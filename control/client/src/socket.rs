@@ -61,6 +61,12 @@ pub struct VolumeSpec {
 pub enum Request {
     /// Get the status of the node: [`NodeStatus`].
     Status,
+    /// Get what requests have waited for: [`NodeWaits`](crate::waits::NodeWaits).
+    Waits {
+        /// The volumes that are reported one by one.
+        #[serde(default)]
+        volumes: Vec<String>,
+    },
     /// Create a volume, and serve it if a socket is given.
     VolumeCreate(VolumeSpec),
     /// Export the recovery key: [`crate::recovery::ExportedKey`].

@@ -22,6 +22,7 @@ use crate::snapshots::{
 use crate::socket::{self, Request, VolumeSpec};
 use crate::status::{DiskStatus, VolumeStatus};
 use crate::text::whole_path;
+use crate::waits::Readings;
 
 /// How long a node may take to notice that nobody uses a volume any more.
 const NOTICED: Duration = Duration::from_secs(10);
@@ -128,6 +129,19 @@ impl Target {
                 (disks, volumes)
             }
         })
+    }
+
+    /// What requests have waited for so far: those of all volumes together, and those of each of `volumes`.
+    pub fn waits(&self, volumes: &[String]) -> Result<Readings> {
+        match self {
+            Target::Alone(control) => {
+                let volumes = volumes.to_vec();
+                call(control, &Request::Waits { volumes }).map(Readings::of_standalone_node)
+            }
+            Target::Cluster(client) => {
+                client.get(&format!("/v1/waits?volumes={}", segment(&volumes.join(","))))
+            }
+        }
     }
 
     /// The status of all volumes.

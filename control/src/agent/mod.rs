@@ -26,6 +26,10 @@ mod notices;
 mod rebuild;
 mod status;
 pub(crate) mod volumes;
+mod waits;
+
+#[cfg(test)]
+pub(crate) use waits::link_counters;
 
 use std::collections::VecDeque;
 use std::path::Path;

@@ -244,6 +244,7 @@ pub(crate) fn reactor_status(shard: &ShardStatus) -> ReactorStatus {
     let counters = [
         ("turns", r.turns),
         ("busy_turns", r.busy_turns),
+        ("busy_us", r.busy_us),
         ("sleeps", r.sleeps),
         ("enters", r.enters),
         ("requests", r.requests),

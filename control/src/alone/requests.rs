@@ -33,6 +33,7 @@ impl Handle {
         let wrong = |failed: Failed| NodeError::Wrong(failed.to_string());
         let value = match request {
             Request::Status => return self.call(|node| Ok(node.status().into())),
+            Request::Waits { volumes } => self.call(move |node| Ok(json!(node.agent.waits(&volumes)))),
             Request::VolumeCreate(spec) => {
                 self.call(move |node| node.create_new(&spec).map(|()| node.warning()))
             }

@@ -6,16 +6,18 @@
 
 use std::borrow::Cow;
 
-use Kind::{Counter, Gauge};
+use Kind::{Counter, Gauge, Histogram};
 use unibody_dataplane::ids::{BLOCK, REGION};
 
-/// Whether a metric can decrease.
+/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Never decreases while the process runs.
     Counter,
     /// Can increase and decrease.
     Gauge,
+    /// Has the series `_bucket`, `_sum` and `_count`.
+    Histogram,
 }
 
 /// All metrics: the name of the first release, which the code still uses for its counters, the kind and the
@@ -71,6 +73,18 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("disk_wear_percent", Gauge, "Used part of the device's rated write endurance."),
     ("disk_writes", Counter, "Completed writes."),
     ("disk_zeroes", Counter, "Completed requests to write zeros."),
+    ("link_asked_us", Counter, "Sum of the times from sending requests to the peer until their answers. Less the peer's link_served_seconds_total, it is the time on the link."),
+    ("link_bad_frames", Counter, "Connections with the peer that were closed because of an invalid frame."),
+    ("link_connections", Counter, "Connections with the peer that were established."),
+    ("link_credit_waits", Counter, "Requests that had to wait because the peer had no room for more."),
+    ("link_late_answers", Counter, "Answers to requests that had been given up."),
+    ("link_mismatches", Counter, "Blocks from the peer that did not match their checksum."),
+    ("link_received_bytes", Counter, "Data that was received from the peer."),
+    ("link_refused", Counter, "Requests between this node and the peer that were refused without asking a disk."),
+    ("link_requests", Counter, "Requests that were sent to disks of the peer."),
+    ("link_resent", Counter, "Requests that were sent again over a new connection."),
+    ("link_sent_bytes", Counter, "Data that was sent to the peer."),
+    ("link_served_us", Counter, "Sum of the times that disks of this node took for requests of the peer."),
     ("raft_applied", Gauge, "Number of the last applied entry of Raft's log."),
     ("raft_last", Gauge, "Number of the last entry of Raft's log."),
     ("raft_leads", Gauge, "1 if this node is Raft's leader, otherwise 0."),
@@ -79,6 +93,7 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("raft_term", Gauge, "Raft's current term."),
     ("reactor_buffers_lent", Gauge, "Large buffers that requests are currently using."),
     ("reactor_busy_turns", Counter, "Turns of the reactor's loop that found work."),
+    ("reactor_busy_us", Counter, "Time of the turns that found work."),
     ("reactor_bytes_copied_in", Counter, "Data that was copied out of the memory of guests."),
     ("reactor_bytes_copied_out", Counter, "Data that was copied into the memory of guests."),
     ("reactor_direct_reads", Counter, "Reads that went straight to a disk of their reactor."),
@@ -90,6 +105,8 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("reactor_sleeps", Counter, "Times the reactor went to sleep."),
     ("reactor_turns", Counter, "Turns of the reactor's loop."),
     ("reactor_waits", Counter, "Requests that had to wait for memory or another limited resource."),
+    ("request_duration_seconds", Histogram, "Latency of the requests of this node's guests, by kind: read, write or flush."),
+    ("request_wait_us", Counter, "Sum of the times that the requests of this node's guests have waited, by cause. The cause reactor overlaps the others."),
     ("vm_cpu_us", Counter, "CPU time of the guest and its VMM."),
     ("vm_memory_resident_bytes", Gauge, "Resident memory of the guest and its VMM."),
     ("vm_volume_info", Gauge, "1 for each volume of a running VM."),
@@ -158,6 +175,10 @@ const RENAMED: &[(&str, &str, Unit)] = &[
     ("disk_journal_blocks", "disk_journal_written_bytes_total", Unit::Blocks),
     ("disk_journal_size", "disk_journal_size_bytes", Unit::Blocks),
     ("disk_journal_used", "disk_journal_used_bytes", Unit::Blocks),
+    ("link_asked_us", "link_asked_seconds_total", Unit::Microseconds),
+    ("link_served_us", "link_served_seconds_total", Unit::Microseconds),
+    ("reactor_busy_us", "reactor_busy_seconds_total", Unit::Microseconds),
+    ("request_wait_us", "request_wait_seconds_total", Unit::Microseconds),
     ("reactor_bytes_copied_in", "reactor_copied_in_bytes_total", Unit::Standard),
     ("reactor_bytes_copied_out", "reactor_copied_out_bytes_total", Unit::Standard),
     ("volume_bytes_synced", "volume_synced_bytes_total", Unit::Standard),
@@ -176,6 +197,20 @@ const RENAMED: &[(&str, &str, Unit)] = &[
 /// Counters that were added after the first release. They are served under their standard names only.
 pub(super) const WITHOUT_ALIAS: &[&str] = &[
     "disk_device_operations",
+    "link_asked_us",
+    "link_bad_frames",
+    "link_connections",
+    "link_credit_waits",
+    "link_late_answers",
+    "link_mismatches",
+    "link_received_bytes",
+    "link_refused",
+    "link_requests",
+    "link_resent",
+    "link_sent_bytes",
+    "link_served_us",
+    "reactor_busy_us",
+    "request_wait_us",
     "vm_cpu_us",
     "volume_bytes_read",
     "volume_bytes_written",

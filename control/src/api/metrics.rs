@@ -9,12 +9,13 @@ use axum::response::{IntoResponse, Response};
 use unibody_client::counters::Counters;
 use unibody_client::status::NodeStatus;
 use unibody_client::usage::{VmUsage, traffic_counters};
+use unibody_client::waits::NodeWaits;
 use unibody_state::Backups;
 
 use super::Api;
 use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
 use crate::clock::now;
-use crate::cluster::handle::{room, usage};
+use crate::cluster::handle::{room, usage, waits};
 use crate::failure::{Failure, busy, unavailable};
 use crate::raft;
 use crate::volumes::backups::is_overdue;
@@ -25,11 +26,14 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     let view = api.cluster.view();
     let status = api.own_status().await;
     let status = status.ok_or_else(|| unavailable(busy()))?;
+    let waits = waits::counters(&api, Vec::new()).await.map_err(unavailable)?;
     let usable = room::space(&view.state).usable;
     let cluster = api.cluster.status();
     // Formatting thousands of volumes would delay the other requests of this thread.
     let text = tokio::task::spawn_blocking(move || {
-        text(&status, &usage::vms(&api, &status.vms), &cluster, usable) + &backups(&view.state.backups, now())
+        text(&status, &usage::vms(&api, &status.vms), &cluster, usable)
+            + &requests(&waits)
+            + &backups(&view.state.backups, now())
     })
     .await;
     let text = text.map_err(|error| unavailable(error.to_string()))?;
@@ -174,6 +178,43 @@ pub(super) fn text(
     samples.write()
 }
 
+/// The metrics of links, and of the times of requests.
+pub(super) fn requests(waits: &NodeWaits) -> String {
+    let mut samples = Samples::default();
+    for (peer, counters) in &waits.links {
+        samples.begin("link", &[("peer", peer)]).add_all(counters);
+    }
+    let disks = [("disks", waits.all.disks.values().sum())];
+    for (cause, us) in waits.all.causes.iter().chain(disks) {
+        samples.begin("request", &[("cause", cause)]).add("wait_us", us);
+    }
+    let name = "request_duration_seconds";
+    let help = METRICS
+        .iter()
+        .find(|known| known.0 == name)
+        .map_or("", |known| known.2);
+    let mut text = samples.write() + &header(name, "histogram", help);
+    for (kind, latencies) in &waits.latencies {
+        let mut count = 0;
+        for (bits, more) in latencies.buckets.iter().enumerate() {
+            count += more;
+            let bound = match bits + 1 == latencies.buckets.len() {
+                true => "+Inf".into(),
+                false => Unit::Microseconds.convert(1 << bits),
+            };
+            text += &format!("unibody_{name}_bucket{{kind=\"{kind}\",le=\"{bound}\"}} {count}\n");
+        }
+        let sum = Unit::Microseconds.convert(latencies.sum_us);
+        text += &format!("unibody_{name}_sum{{kind=\"{kind}\"}} {sum}\n");
+        text += &format!("unibody_{name}_count{{kind=\"{kind}\"}} {count}\n");
+    }
+    text
+}
+
+fn header(name: &str, kind: &str, help: &str) -> String {
+    format!("# HELP unibody_{name} {help}\n# TYPE unibody_{name} {kind}\n")
+}
+
 /// The metrics of the cluster's schedules of backups. All nodes serve the same.
 fn backups(backups: &Backups, now: u64) -> String {
     let mut samples = Samples::default();
@@ -214,6 +255,7 @@ impl Samples {
             let type_name = match kind {
                 Kind::Counter => "counter",
                 Kind::Gauge => "gauge",
+                Kind::Histogram => "histogram",
             };
             let (name, unit) = standard(released_name, kind);
             self.write_metric(&mut text, &name, type_name, help, values, unit);
@@ -234,8 +276,7 @@ impl Samples {
         values: &[(usize, u64)],
         unit: Unit,
     ) {
-        let header = format!("# HELP unibody_{name} {help}\n# TYPE unibody_{name} {kind}\n");
-        text.push_str(&header);
+        text.push_str(&header(name, kind, help));
         for (labels, value) in values {
             let (labels, value) = (&self.labels[*labels], unit.convert(*value));
             writeln!(text, "unibody_{name}{labels} {value}").expect("a string can always grow");

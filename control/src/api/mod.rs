@@ -59,6 +59,7 @@ mod vm_process;
 mod vm_spec;
 mod vms;
 mod volumes;
+mod waits;
 mod watch;
 
 use std::sync::Arc;

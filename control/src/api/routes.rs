@@ -20,7 +20,7 @@ use super::{
     Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, files,
     history, kinds, live, metrics, moves, networks, nodes, page, recovery, relay, replicas, rotation,
     salvage, sessions, settings, snapshots, standbys, status, usage, users, vm_process, vm_spec, vms,
-    volumes, watch,
+    volumes, waits, watch,
 };
 
 /// The name of a handler, who may use it, and how it is routed.
@@ -57,6 +57,7 @@ routes! {
         recovery::shutdown, replicas::verification, salvage::salvage_plan, sessions::log_out, sessions::who_am_i,
         settings::default_code, settings::settings, snapshots::list_snapshots, status::status,
         tasks::list_tasks, tasks::task, usage::usage, users::operator_rights, vm_process::vm, watch::watch,
+        waits::vm_waits, waits::waits,
         kinds::get_disk, kinds::get_network, kinds::get_node, kinds::get_receiver, kinds::get_volume,
         kinds::list_disks, kinds::list_nodes, kinds::list_standbys, kinds::list_vms, kinds::list_volumes,
     ],

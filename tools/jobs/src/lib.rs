@@ -4,16 +4,18 @@
 //! gets its [`Event`]s and can cancel it. No job prints or handles signals. A job that reads or writes volumes must run on the
 //! machine of its node.
 //!
-//! * jobs: `volumes`, `clones`, `image`, `backup`, `guest_files`, `vm`, `drill`, `upgrade`
-//! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `space`, `snapshot_reader`, `load`
+//! * jobs: `volumes`, `clones`, `image`, `backup`, `guest_files`, `vm`, `drill`, `cluster_bench`, `upgrade`
+//! * what they are made of: `volume_io` (a volume without a VM), `nbd`, `allocation`, `space`, `snapshot_reader`, `load`, `html`
 //! * `worker`: reads and writes volumes for the VMs of a node; `task`: runs jobs on a node for users who are elsewhere
 
 mod allocation;
 pub mod backup;
 mod caller;
 pub mod clones;
+pub mod cluster_bench;
 pub mod drill;
 pub mod guest_files;
+mod html;
 pub mod image;
 pub mod load;
 mod nbd;

@@ -2,6 +2,7 @@
 //!
 //! * `details`: what a load has beyond a `Work`, from the flags or from a `job_file` with its `options` and `values`
 //! * `measure` runs loads: `turns` begins and ends them, a `lane` makes their requests at `addresses`; `report` prints
+//! * `volumes` finds them, and what their requests have waited for
 
 mod addresses;
 mod details;
@@ -14,6 +15,7 @@ mod search;
 mod steady;
 mod turns;
 mod values;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -28,8 +30,12 @@ use report::Report;
 use serde_json::{Value, json};
 use turns::Turns;
 use unibody_client::text::size;
+use unibody_client::waits::Explanation;
+use unibody_jobs::cluster_bench::ClusterBench;
 use unibody_jobs::load::work::{Length, Pattern, REQUEST_MAX, Size, Work};
+use volumes::Volumes;
 
+use crate::flags::node::NodeArgs;
 use crate::output::progress::Bar;
 use crate::output::{Out, parse_size};
 
@@ -51,9 +57,19 @@ enum Rw {
 
 #[derive(Args)]
 pub(crate) struct BenchArgs {
-    /// The sockets of the volumes. One polling thread drives all of them.
-    #[arg(required = true)]
-    sockets: Vec<PathBuf>,
+    /// The volumes, by name or by socket. One polling thread drives all of them.
+    #[arg(required_unless_present = "cluster")]
+    volumes: Vec<PathBuf>,
+    /// Load every reactor of the cluster with a scratch volume, and report how busy each disk, link and core was. It takes only
+    /// --runtime for each of its five loads, and --size for each volume [default: 2G].
+    #[arg(long, conflicts_with_all = [
+        "volumes", "job", "rw", "rwmix", "bs", "iodepth", "queues", "rate", "ramp", "offset", "fill", "verify", "verify_only", "seed",
+        "core", "server_pid",
+    ])]
+    cluster: bool,
+    /// With --cluster: also write the result to this file, as a page.
+    #[arg(long, value_name = "FILE", conflicts_with = "volumes")]
+    html: Option<PathBuf>,
     /// Run the jobs of a fio job file, instead of the load that flags describe.
     #[arg(long, value_name = "FILE", conflicts_with_all = [
         "rw", "rwmix", "bs", "iodepth", "queues", "rate", "runtime", "ramp", "offset", "size", "fill", "verify", "verify_only",
@@ -109,6 +125,8 @@ pub(crate) struct BenchArgs {
     /// Process id of the server, to report its CPU time [default: the process that listens on the first socket].
     #[arg(long)]
     server_pid: Option<u32>,
+    #[command(flatten)]
+    node: NodeArgs,
 }
 
 /// Reads the size of a request. All requests in flight have to fit into memory.
@@ -162,9 +180,9 @@ impl BenchArgs {
         }
     }
 
-    fn plan(&self, loads: Vec<Load>) -> Plan<'_> {
+    fn plan<'a>(&self, volumes: &'a Volumes, loads: Vec<Load>) -> Plan<'a> {
         Plan {
-            sockets: &self.sockets,
+            sockets: &volumes.sockets,
             loads,
             queues: self.job.is_none().then_some(self.queues),
             stamp: self.seed,
@@ -180,6 +198,9 @@ struct Finished {
     group: usize,
     options: Value,
     report: Report,
+    /// The number of its stage, and where the time of all jobs of that went.
+    stage: usize,
+    waits: Result<Explanation, String>,
 }
 
 /// The copies of the jobs of a stage.
@@ -214,18 +235,20 @@ fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, V
     let (file, mut finished) = (job_file::read(path)?, Vec::<Finished>::new());
     file.tell_differences();
     let stages = || file.jobs.chunk_by(|one, next| one.stage == next.stage);
-    let plan = |stage| args.plan(copies(stage).map(|(_, load)| load).collect());
+    let writes = |job: &Job| job.work.pattern != Pattern::Read && !job.details.is_null;
+    let volumes = Volumes::find(&args.volumes, &args.node, file.jobs.iter().any(writes))?;
+    let plan = |stage| args.plan(&volumes, copies(stage).map(|(_, load)| load).collect());
     for stage in stages().skip(1) {
         measure::check(&plan(stage)).with_context(|| format!("nothing was run: job {}", stage[0].name))?;
     }
     let (start, mut has_ended) = (Instant::now(), false);
-    for stage in stages() {
+    for (number, stage) in stages().enumerate() {
         let mut turns = Turns::new(start);
-        let reports = match has_ended {
-            true => copies(stage).map(|_| Report::default()).collect(),
+        let (reports, waits) = volumes.explain(|| match has_ended {
+            true => Ok(copies(stage).map(|_| Report::default()).collect()),
             false => measure(&plan(stage), &mut turns, Bar::new(&stage[0].name, out))
-                .with_context(|| format!("job {}", stage[0].name))?,
-        };
+                .with_context(|| format!("job {}", stage[0].name)),
+        })?;
         has_ended |= turns.has_ended_all;
         for ((job, _), mut report) in copies(stage).zip(reports) {
             if is_too_slow(job, &report) {
@@ -242,6 +265,8 @@ fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, V
                     group: job.group,
                     options: json!(job.options),
                     report,
+                    stage: number,
+                    waits: waits.clone(),
                 }),
             }
         }
@@ -249,8 +274,29 @@ fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, V
     Ok((finished, json!(file.global)))
 }
 
+/// `unibody bench --cluster`.
+fn run_cluster(args: &BenchArgs, out: Out) -> Result<()> {
+    let client = args.node.cluster()?;
+    let not_written = |path: &Path| format!("{} can not be written", path.display());
+    if let Some(path) = &args.html {
+        let opened = std::fs::File::options().create(true).append(true).open(path);
+        opened.with_context(|| not_written(path))?;
+    }
+    let job = ClusterBench {
+        size: args.size,
+        runtime: Duration::from_secs_f64(args.runtime),
+    };
+    let report = job.run(&client, &out.caller())?;
+    out.done(&report.text(), &json!(report))?;
+    (args.html.iter())
+        .try_for_each(|path| std::fs::write(path, report.html()).with_context(|| not_written(path)))
+}
+
 /// `unibody bench`. The JSON has the form of fio's.
 pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
+    if args.cluster {
+        return run_cluster(&args, out);
+    }
     if let Some(core) = args.core {
         unibody_dataplane::reactor::pin::pin_current(core)
             .with_context(|| format!("CPU core {core} can not be used"))?;
@@ -265,14 +311,18 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
                 work: args.work(),
                 ..Load::default()
             };
-            let mut turns = Turns::new(Instant::now());
-            let report = measure(&args.plan(vec![load]), &mut turns, Bar::new("bench", out))?.remove(0);
+            let volumes = Volumes::find(&args.volumes, &args.node, load.work.pattern != Pattern::Read)?;
+            let plan = args.plan(&volumes, vec![load]);
+            let (mut reports, waits) = volumes
+                .explain(|| measure(&plan, &mut Turns::new(Instant::now()), Bar::new("bench", out)))?;
             (
                 vec![Finished {
                     name: "bench".into(),
                     group: 0,
                     options: json!({}),
-                    report,
+                    report: reports.remove(0),
+                    stage: 0,
+                    waits,
                 }],
                 json!({}),
             )
@@ -281,18 +331,28 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
     if out.json {
         let jobs: Vec<_> = finished
             .iter()
-            .map(|job| job.report.json(&job.name, job.group, &job.options))
+            .map(|job| {
+                let mut json = job.report.json(&job.name, job.group, &job.options);
+                json["waits"] = json!(job.waits.as_ref().ok());
+                json
+            })
             .collect();
         let version = env!("CARGO_PKG_VERSION");
         // Scripts tell from fio's version which keys there are.
         let all = json!({ "fio version": format!("fio-3 (unibody {version})"), "unibody version": version, "global options": global, "jobs": jobs });
         println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
-        for job in &finished {
-            if args.job.is_some() {
-                println!("{}:", job.name);
+        for stage in finished.chunk_by(|one, next| one.stage == next.stage) {
+            for job in stage {
+                if args.job.is_some() {
+                    println!("{}:", job.name);
+                }
+                job.report.print();
             }
-            job.report.print();
+            match &stage[0].waits {
+                Ok(waits) => println!("{}", waits.lines().join("\n")),
+                Err(why) => println!("{why}"),
+            }
         }
     }
     match finished.iter().map(|job| job.report.errors).sum() {

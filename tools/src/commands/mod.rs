@@ -32,6 +32,7 @@ pub(crate) mod standby;
 pub(crate) mod task;
 pub(crate) mod token;
 pub(crate) mod top;
+mod top_disks;
 mod upgrade;
 pub(crate) mod user;
 pub(crate) mod vm;

@@ -13,6 +13,7 @@ use unibody_client::usage::{NodeUsage, Usage, VmUsage};
 use unibody_client::{Target, socket};
 use unibody_vmm_adapter::RuntimeRoot;
 
+use super::top_disks::Hardware;
 use crate::flags::node::NodeArgs;
 use crate::output::{Out, table};
 
@@ -33,6 +34,9 @@ pub(crate) struct TopArgs {
     /// Seconds between two readings.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
+    /// Show disks, links and reactors instead, and what requests wait for.
+    #[arg(long)]
+    disks: bool,
     /// Print all rows once, as in a pipe and with --json.
     #[arg(long)]
     once: bool,
@@ -73,13 +77,32 @@ struct Io {
 }
 
 pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
+    const OLDER: &str = "the load can not be read (a node of an older version does not report it)";
     let target = args.node.target()?;
+    if args.disks {
+        return watch(
+            args,
+            out,
+            || target.waits(&[]).context(OLDER),
+            Hardware::between,
+            Hardware::text,
+        );
+    }
     let read = || match &target {
-        Target::Cluster(client) => client
-            .usage()
-            .context("the load can not be read (a node of an older version does not report it)"),
+        Target::Cluster(client) => client.usage().context(OLDER),
         Target::Alone(control) => usage_of_this_machine(control),
     };
+    watch(args, out, read, Load::between, Load::text)
+}
+
+/// Shows what lies between two readings, once or again and again.
+fn watch<R, L: Serialize>(
+    args: &TopArgs,
+    out: Out,
+    read: impl Fn() -> Result<R>,
+    between: fn(&R, &R) -> L,
+    text: fn(&L, usize) -> String,
+) -> Result<()> {
     let is_live = std::io::stdout().is_terminal() && !args.once && !out.json;
     let mut before = read()?;
     loop {
@@ -91,14 +114,14 @@ pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
             }
             now => now?,
         };
-        let load = Load::between(&before, &now);
+        let load = between(&before, &now);
         if !is_live {
-            return out.done(&load.text(usize::MAX), &serde_json::to_value(&load)?);
+            return out.done(&text(&load, usize::MAX), &serde_json::to_value(&load)?);
         }
         let window = rustix::termios::tcgetwinsize(std::io::stdout())?;
         // A serial line has no size.
         let known = |size: u16| if size == 0 { usize::MAX } else { size.into() };
-        let text = load.text(known(window.ws_row) - 1);
+        let text = text(&load, known(window.ws_row) - 1);
         let lines: Vec<String> = text
             .lines()
             .map(|line| line.chars().take(known(window.ws_col)).collect())

@@ -22,6 +22,7 @@ mod tasks;
 mod upgrade;
 mod upkeep;
 mod vm;
+mod waits;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -4,7 +4,7 @@ use serde_json::Value;
 use unibody_harness::each;
 
 use crate::client::Client;
-use crate::node::common::{Node, Place, bench, fails, runs};
+use crate::node::common::{Node, Place, bench, fails, runs, serve};
 
 const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\ndo_verify=0\nioengine=libaio\n[fill]\nrw=write\nfsync=16\n[mix]\nstonewall\nrw=randrw\niodepth=4\n\
                     numjobs=3\ngroup_reporting\n";
@@ -272,4 +272,23 @@ fn a_request_that_outlasts_the_runtime_is_counted_and_a_synchronous_write_is_flu
             && stalled["lat_ns"]["max"].as_u64() >= Some(600_000_000),
         "{stalled}"
     );
+}
+
+#[test]
+fn on_a_disk_in_memory_the_reactor_is_named() {
+    let place = Place::new();
+    let node = serve(
+        &place,
+        &["mem:256M"],
+        &["--volume", &place.volume("v", "size=64M,mirror=1")],
+    );
+    node.run(&["bench", "v", "--fill", "--bs", "1M"]);
+    let text = node.run(&["bench", &place.str("v.sock"), "--runtime", "0.5"]);
+    assert!(text.trim_end().ends_with("spent waiting for a reactor"), "{text}");
+    let text = bench(&place.str("v.sock"), "--runtime 0.1");
+    assert!(
+        text.trim_end().ends_with("with --node-dir or --control"),
+        "{text}"
+    );
+    assert_eq!(node.terminate(), Some(0));
 }

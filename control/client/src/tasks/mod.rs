@@ -61,7 +61,7 @@ pub struct TaskSummary {
     pub volumes: Vec<String>,
     /// How far it is.
     pub progress: Option<Progress>,
-    /// The steps of a running drill.
+    /// The steps of a running drill or benchmark.
     pub steps: Vec<String>,
     /// Its warnings.
     pub notes: Vec<String>,

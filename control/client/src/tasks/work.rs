@@ -316,6 +316,22 @@ pub struct Drilling {
     pub network: Option<String>,
 }
 
+/// The load on one node, while the other tasks of `tasks` load theirs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Benching {
+    /// The node.
+    pub node: String,
+    /// The ids of the tasks of all nodes. The first of them measures the cluster.
+    pub tasks: Vec<String>,
+    /// The size of the scratch volume for each reactor, bytes.
+    pub size: u64,
+    /// Their number of copies.
+    pub mirror: u32,
+    /// How long each load is measured, milliseconds.
+    pub runtime_ms: u64,
+}
+
 /// A blank device to format and to add. One that has any data is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -357,6 +373,8 @@ pub enum Work {
     ConnectRepository(Connecting),
     /// `unibody drill`. Its result has `certificate`, `text`, `html` and the exit `status`. For admins.
     Drill(Drilling),
+    /// The part of one node in `unibody bench --cluster`. For admins.
+    Bench(Benching),
     /// `unibody disk add --format`. For admins.
     AddDisk(DiskAdding),
     /// `unibody standby`. For admins.
@@ -406,6 +424,7 @@ impl Work {
             | Work::ForgetBackup(_)
             | Work::ConnectRepository(_)
             | Work::Drill(_)
+            | Work::Bench(_)
             | Work::Standby(_)
             | Work::AddDisk(_) => Role::Admin,
         }

@@ -74,6 +74,11 @@ impl Volumes {
         (attachment.export.is_some() && !attachment.access.is_outdated).then_some(served.socket)
     }
 
+    /// The index of a volume that is attached here.
+    pub(in crate::agent) fn index_of(&self, name: &str) -> Option<VolumeIndex> {
+        self.attachments.index_of(name)
+    }
+
     /// The index and generation of a volume that is attached here.
     pub(crate) fn owned(&self, named: &Named) -> Option<(VolumeIndex, u32)> {
         let attachment = self.attachments.find(&named.name)?;

@@ -5,8 +5,8 @@ use unibody_client::standby::StandbyAction;
 use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, VmVerb, Work};
 use unibody_client::text::size;
 use unibody_state::{
-    FORMAT_WITH_GUESTS, FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, Role, SCHEDULED_BACKUP,
-    STANDBY_TASK, Secret, State, TaskOrder, is_name, scratch_volume,
+    FORMAT_WITH_GUESTS, FORMAT_WITH_HOMES, FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, Role,
+    SCHEDULED_BACKUP, STANDBY_TASK, Secret, State, TaskOrder, is_name, scratch_volume,
 };
 
 use crate::access::Identity;
@@ -82,6 +82,7 @@ fn describe(work: &Work) -> (&'static str, &'static str, &str) {
             (STANDBY_TASK, title, &work.name)
         }
         Work::Drill(drill) => ("drill", "Drill:", &drill.kind),
+        Work::Bench(bench) => ("bench", "Benchmark on node", &bench.node),
         Work::AddDisk(disk) => ("add-disk", "Add a disk to node", &disk.node),
     }
 }
@@ -204,6 +205,11 @@ pub(super) fn new(
                 _ => _ = state.standby(&work.name)?,
             }
         }
+        Work::Bench(bench) => {
+            check_format(state, FORMAT_WITH_HOMES)?;
+            node = find_node(state, &bench.node)?;
+            state.check_serves(node)?;
+        }
         Work::AddDisk(disk) => {
             node = find_node(state, &disk.node)?;
             state.check_serves(node)?;
@@ -262,8 +268,10 @@ pub(super) fn new(
         time: now(),
         upload,
         // A second deletion could meet something else under the same name.
-        repeats: !matches!(work, Work::Drill(_) | Work::AddDisk(_) | Work::ForgetBackup(_))
-            && !matches!(&work, Work::EachVm(each) if matches!(each.verb, VmVerb::Reboot | VmVerb::Snapshot | VmVerb::Delete)),
+        repeats: !matches!(
+            work,
+            Work::Drill(_) | Work::Bench(_) | Work::AddDisk(_) | Work::ForgetBackup(_)
+        ) && !matches!(&work, Work::EachVm(each) if matches!(each.verb, VmVerb::Reboot | VmVerb::Snapshot | VmVerb::Delete)),
     };
     Ok((order, node))
 }

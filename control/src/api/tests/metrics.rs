@@ -68,7 +68,7 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
             let (name, kind) = kind.split_once(' ').unwrap();
             assert!(is_name(name) && described.contains(name), "{line}");
             assert!(
-                ["counter", "gauge"].contains(&kind),
+                ["counter", "gauge", "histogram"].contains(&kind),
                 "a metric without a description: {line}"
             );
             let metric = Metric {
@@ -80,8 +80,13 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
         } else {
             let end = line.find(['{', ' ']).unwrap();
             let (name, rest) = line.split_at(end);
-            assert_eq!(
-                name, current,
+            let endings: &[&str] = match &*metrics[&current].kind {
+                "histogram" => &["_bucket", "_sum", "_count"],
+                _ => &[""],
+            };
+            assert!(
+                name.strip_prefix(&current)
+                    .is_some_and(|end| endings.contains(&end)),
                 "a value that does not follow the type of its metric: {line}"
             );
             let (labels, value) = match rest.strip_prefix('{') {
@@ -89,7 +94,7 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
                 None => (Vec::new(), rest),
             };
             let value: f64 = value.strip_prefix(' ').unwrap().parse().unwrap();
-            let metric = metrics.get_mut(name).unwrap();
+            let metric = metrics.entry(name.into()).or_default();
             assert!(metric.values.insert(labels, value).is_none(), "twice: {line}");
         }
     }
@@ -185,6 +190,36 @@ fn every_released_name_is_served_beside_the_standard_one() {
 }
 
 #[test]
+fn histograms_are_cumulative_and_links_have_their_counters() {
+    use unibody_client::waits::{Latencies, NodeWaits};
+    let latencies = Latencies {
+        buckets: vec![1, 0, 2, 4],
+        sum_us: 1_500_000,
+    };
+    let counters = crate::agent::link_counters(&[]);
+    let served = parse(&metrics::requests(&NodeWaits {
+        latencies: [("read".into(), latencies)].into(),
+        links: [("n2".into(), counters)].into(),
+        ..NodeWaits::default()
+    }));
+    let values = |name: &str| {
+        let values = served[&format!("unibody_{name}")].values.iter();
+        Vec::from_iter(values.map(|(labels, value)| (&*labels.last().unwrap().1, *value)))
+    };
+    let buckets = [
+        ("+Inf", 7.0),
+        ("0.000001", 1.0),
+        ("0.000002", 1.0),
+        ("0.000004", 3.0),
+    ];
+    assert_eq!(values("request_duration_seconds_bucket"), buckets);
+    assert_eq!(values("request_duration_seconds_count"), [("read", 7.0)]);
+    assert_eq!(values("request_duration_seconds_sum"), [("read", 1.5)]);
+    assert_eq!(values("link_sent_bytes_total"), [("n2", 0.0)]);
+    assert!(!served.contains_key("unibody_link_sent_bytes"));
+}
+
+#[test]
 fn standard_names_follow_the_conventions_of_prometheus() {
     assert!(metric_names::METRICS.is_sorted_by_key(|metric| metric.0));
     let mut names = BTreeSet::new();
@@ -217,7 +252,10 @@ fn the_shipped_rules_and_dashboard_use_metrics_that_exist() {
         ))
         .unwrap();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let used: Vec<_> = words.filter_map(|word| word.strip_prefix("unibody_")).collect();
+        let used: Vec<_> = words
+            .filter_map(|word| word.strip_prefix("unibody_"))
+            .map(|name| name.trim_end_matches("_bucket"))
+            .collect();
         assert!(used.len() > 10, "{file}");
         assert_eq!(
             used.iter().find(|name| !known.iter().any(|known| known == *name)),

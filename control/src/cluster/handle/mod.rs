@@ -15,6 +15,7 @@ pub(crate) mod room;
 pub(crate) mod status;
 pub(crate) mod usage;
 pub(crate) mod volumes;
+pub(crate) mod waits;
 
 use std::sync::Arc;
 
@@ -51,6 +52,7 @@ pub(crate) struct Shared {
     /// What the node's status says beside the agent's notices.
     pub(crate) notices: watch::Sender<Vec<String>>,
     peers: peers::Peers,
+    speed: waits::Speed,
 }
 
 impl ClusterHandle {
@@ -68,6 +70,7 @@ impl ClusterHandle {
             credentials: keyring.derive(ClusterSecret::credentials),
             notices: Default::default(),
             peers: Default::default(),
+            speed: Default::default(),
             agent,
             cluster,
             host,

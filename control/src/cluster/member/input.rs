@@ -3,6 +3,7 @@
 use tokio::sync::oneshot;
 use unibody_client::local_request::{LocalAnswer, LocalRequest};
 use unibody_client::status::NodeStatus;
+use unibody_client::waits::NodeWaits;
 
 use crate::agent::Mailbox;
 use crate::stream::Duplex;
@@ -14,6 +15,8 @@ pub(super) enum Input {
     Vms(vms::Input),
     /// A request of a user or of another node.
     Request(LocalRequest, oneshot::Sender<LocalAnswer>),
+    /// Reports what requests have waited for, with these volumes one by one.
+    Waits(Vec<String>, oneshot::Sender<NodeWaits>),
     /// Like [`LocalRequest::Status`], for callers in this process.
     Status(oneshot::Sender<NodeStatus>),
     /// The source of a VM's move with this number has opened its stream.
@@ -53,6 +56,11 @@ impl MemberHandle {
     /// The status of the node. `None` if the node is shutting down.
     pub async fn status(&self) -> Option<NodeStatus> {
         self.send(Input::Status).await.ok()
+    }
+
+    /// What requests have waited for, with these volumes one by one. `None` if the node is shutting down.
+    pub(crate) async fn waits(&self, volumes: Vec<String>) -> Option<NodeWaits> {
+        self.send(|reply| Input::Waits(volumes, reply)).await.ok()
     }
 
     /// Passes on the stream of a VM's move.

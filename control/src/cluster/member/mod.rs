@@ -347,6 +347,7 @@ impl Member {
                         Ok(Input::Vms(vms::Input::VmsListed(running))) => self.vms.listed(running),
                         Ok(Input::Request(request, reply)) => self.request(request, reply),
                         // The caller may have stopped waiting.
+                        Ok(Input::Waits(volumes, reply)) => drop(reply.send(self.agent.waits(&volumes))),
                         Ok(Input::Status(reply)) => drop(reply.send(self.status())),
                         Ok(Input::Vms(vms::Input::Done)) | Err(_) => {}
                     }

@@ -57,6 +57,8 @@ fn queue(task: &Task) -> Queue {
         Some(Work::CloneVm(_) | Work::DeleteVm(_) | Work::AddDisk(_) | Work::ConnectRepository(_)) => {
             Queue::Quick
         }
+        // The other nodes wait for it.
+        Some(Work::Bench(_)) => Queue::Quick,
         Some(Work::EachVm(each)) if each.verb != unibody_client::tasks::VmVerb::Backup => Queue::Quick,
         Some(Work::ScheduledBackup(_)) => Queue::Scheduled,
         Some(Work::Standby(work)) => match work.action {

@@ -1,16 +1,10 @@
-//! A certificate as one HTML page. The curves are plain SVG; the page has no script and loads nothing.
+//! A certificate as one HTML page. The curves are plain SVG.
 
 use unibody_client::text::size;
 
 use super::certificate::{Certificate, DiskShare, Phase, Point, Verdict};
+use crate::html::{escape, page};
 
-const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:60em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
-    h1{font-size:1.4em;overflow-wrap:anywhere}h2{font-size:1.1em;margin:1.6em 0 .3em}table{border-collapse:collapse}\
-    td,th{padding:.25em 1.2em .25em 0;border-bottom:1px solid #ddd;text-align:left;vertical-align:top}\
-    .numbers :is(td,th)+*{text-align:right}th{white-space:nowrap}td,li{overflow-wrap:anywhere}td[class]{white-space:nowrap}.Reported,small{color:#666}small{font-size:1em}\
-    .Holds{color:#14692e}.Fails{color:#b3261e;font-weight:bold}.NotJudged{color:#8a5a00}\
-    .bar{width:24em}.bar i{float:left;height:1.4em}\
-    svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.5}line{stroke:#ddd}line.step{stroke:#999;stroke-dasharray:3 3}";
 /// The plot within a chart: left, top, width, height.
 const PLOT: (f64, f64, f64, f64) = (70.0, 22.0, 820.0, 160.0);
 /// The room that the number of a step needs.
@@ -19,13 +13,6 @@ const COLOURS: [&str; 3] = ["#0072b2", "#d55e00", "#777"];
 
 /// A curve: its name, and its value at a point.
 type Curve = (&'static str, fn(&Point) -> f64);
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
-        .replace('"', "&quot;")
-}
 
 /// A round step that divides a range into so many parts at most.
 fn step(range: f64, parts: f64) -> f64 {
@@ -181,11 +168,7 @@ fn bars(certificate: &Certificate) -> String {
 /// A certificate as an HTML page.
 pub fn render(certificate: &Certificate) -> String {
     const MIB: f64 = (1 << 20) as f64;
-    let (title, summary, load) = (
-        escape(&certificate.title),
-        escape(&certificate.summary()),
-        &certificate.load,
-    );
+    let (summary, load) = (escape(&certificate.summary()), &certificate.load);
     let row = |row: &super::certificate::Row| {
         format!(
             r#"<tr><th>{}<td class="{:?}">{}<td>{}"#,
@@ -235,12 +218,11 @@ pub fn render(certificate: &Certificate) -> String {
         chart(certificate, "Latency", &latencies, true),
         chart(certificate, "MiB", &bytes, false),
     ];
-    format!(
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
-         <title>{title}</title><style>{STYLE}</style>\n<h1>{title}</h1><p class=\"{verdict:?}\"><b>{summary}</b>\n<p>Unibody {}, {}. {} requests a second, {}.\n\
+    let body = format!(
+        "<p class=\"{verdict:?}\"><b>{summary}</b>\n<p>Unibody {}, {}. {} requests a second, {}.\n\
          <table>{rows}</table>\n{}\n<h2>The load in each phase</h2><table class=\"numbers\"><tr><th>{}{phases}</table>\n\
          <p><small>Latency counts from when a request was due. The numbers above the curves are the steps below.</small>\n{}\n\
-         <h2>Steps</h2><ol>{steps}</ol>\n<h2>Disks</h2><ul>{disks}</ul></html>\n",
+         <h2>Steps</h2><ol>{steps}</ol>\n<h2>Disks</h2><ul>{disks}</ul>",
         certificate.version,
         certificate.date.replacen('T', " ", 1),
         load.rate,
@@ -248,7 +230,8 @@ pub fn render(certificate: &Certificate) -> String {
         bars(certificate),
         Phase::HEADINGS.join("<th>"),
         charts.join("\n"),
-    )
+    );
+    page(&certificate.title, &body)
 }
 
 #[cfg(test)]

@@ -143,6 +143,7 @@ pub(super) fn run(
         }
         Work::Standby(work) => backup::standby::run(&work, target, caller)?,
         Work::Drill(new) => run_drill(new, target, caller)?,
+        Work::Bench(work) => json!(crate::cluster_bench::run_node(&task, &work, target, caller)?),
         Work::AddDisk(new) => {
             format_disk(&new.path, new.size, new.encrypt, &mut |done, total| {
                 caller.progress("format", done, total)

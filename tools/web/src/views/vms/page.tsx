@@ -19,6 +19,7 @@ import { Timeline } from '../timeline';
 import { Definition, firmwareOf, VMMS } from './definition';
 import { VmBadge } from './list';
 import { Remote } from './remote';
+import { WaitsCard } from './waits';
 
 const UP: [string, string] = ['#/vms', 'VMs'];
 const KEYS: Record<string, string> = { vcpus: 'CPUs', cdroms: 'CD-ROMs', vmm: 'VMM', boot: 'boot settings' };
@@ -149,6 +150,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
         <Drives vm={vm} spec={spec} />
       </div>
       <Notice tone="plain" text={gaps.map((gap) => `Its VMM is not fully confined: ${gap}`).join('\n')} />
+      {vm.state === 'running' && <WaitsCard vm={vm.name} />}
       <LoadCard of={`vm/${vm.name}`} />
     </>
   );

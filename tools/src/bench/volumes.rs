@@ -1,0 +1,108 @@
+//! Finds the volumes of a benchmark by name or socket, and asks their node what the requests have waited for.
+
+use std::path::PathBuf;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use unibody_client::Target;
+use unibody_client::waits::{Explanation, Interval, Readings};
+use unibody_state::is_name;
+
+use crate::flags::node::NodeArgs;
+
+/// A node that takes longer to answer must not delay the result.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+/// The volumes of a benchmark.
+pub(super) struct Volumes {
+    pub(super) sockets: Vec<PathBuf>,
+    /// Their node and their names, if it serves all of them.
+    known: Option<(Target, Vec<String>)>,
+}
+
+fn in_time<T: Send + 'static>(ask: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let (sender, answer) = mpsc::channel();
+    std::thread::spawn(move || sender.send(ask()).ok());
+    answer
+        .recv_timeout(PATIENCE)
+        .context("the node has not answered in time")?
+}
+
+/// The socket of a volume. That of a VM is refused if the load would destroy its data.
+fn socket_of(target: &Target, name: &str, writes: bool) -> Result<PathBuf> {
+    if let Target::Cluster(client) = target
+        && writes
+        && let Some(vm) = (client.status()?.volumes.into_iter())
+            .find_map(|volume| volume.vm.filter(|_| volume.volume.name == name))
+    {
+        bail!("it belongs to VM {vm}, and this load would overwrite it: use a scratch volume, or only read");
+    }
+    target.local_socket(name)
+}
+
+fn names_of(target: &Target, sockets: &[PathBuf]) -> Result<Vec<String>> {
+    let volumes = target.volumes()?;
+    let name_of = |socket: &PathBuf| {
+        let socket = socket.canonicalize().ok()?;
+        let is_there = |path: &PathBuf| {
+            path.file_name() == socket.file_name() && path.canonicalize().is_ok_and(|path| path == socket)
+        };
+        let volume = volumes
+            .iter()
+            .find(|volume| volume.socket.as_ref().is_some_and(is_there))?;
+        Some(volume.name.clone())
+    };
+    sockets
+        .iter()
+        .map(name_of)
+        .collect::<Option<_>>()
+        .context("another node serves them")
+}
+
+impl Volumes {
+    /// An argument is the name of a volume if it can be one, and no socket has that path.
+    pub(super) fn find(arguments: &[PathBuf], node: &NodeArgs, writes: bool) -> Result<Self> {
+        let socket = |argument: &PathBuf| {
+            let is_socket = argument
+                .metadata()
+                .is_ok_and(|file| std::os::unix::fs::FileTypeExt::is_socket(&file.file_type()));
+            match argument.to_str().filter(|name| is_name(name) && !is_socket) {
+                Some(name) => (node.target())
+                    .and_then(|target| socket_of(&target, name, writes))
+                    .with_context(|| format!("{name} is no socket, and can not be used as a volume")),
+                None => Ok(argument.clone()),
+            }
+        };
+        let sockets: Vec<_> = arguments.iter().map(socket).collect::<Result<_>>()?;
+        let (target, wanted) = (node.target(), sockets.clone());
+        let known =
+            in_time(move || target.and_then(|target| Ok((target.clone(), names_of(&target, &wanted)?))));
+        Ok(Volumes {
+            sockets,
+            known: known.ok(),
+        })
+    }
+
+    fn read(&self) -> Result<Readings> {
+        let (target, names) = (self.known.clone())
+            .context("name the node that serves the volumes with --node-dir or --control")?;
+        in_time(move || target.waits(&names))
+    }
+
+    /// Runs a load. Also returns where its time went, or why that is not known.
+    pub(super) fn explain<T>(
+        &self,
+        load: impl FnOnce() -> Result<T>,
+    ) -> Result<(T, Result<Explanation, String>)> {
+        let before = self.read();
+        let result = load()?;
+        let names = self.known.as_ref().map(|(_, names)| &names[..]);
+        let explanation =
+            before.and_then(|before| Ok(Interval::between(&before, &self.read()?).explain(names)));
+        Ok((
+            result,
+            explanation.map_err(|why| format!("what the requests waited for is not known: {why:#}")),
+        ))
+    }
+}
