@@ -20,14 +20,19 @@ fn main() {
         ("NVMe", Kind::STREAMING_NVME, 5_000),
         ("hard disks", Kind::STREAMING_HDD, 60),
     ] {
-        for (name, workload) in [
-            ("one", Workload::Huge),
-            ("small", Workload::Small(volumes)),
-            ("clones", Workload::Clones(volumes)),
+        for (name, workload, has_homes) in [
+            ("one", Workload::Huge, false),
+            ("small", Workload::Small(volumes), false),
+            ("clones", Workload::Clones(volumes), false),
+            ("small-at-home", Workload::Small(volumes), true),
+            ("clones-at-home", Workload::Clones(volumes), true),
         ] {
             for &nodes in sizes {
                 let row = format!("{disks} {name} {nodes}");
-                if !words.iter().all(|word| row.split(' ').any(|part| part == word)) {
+                // Only flash can be a home.
+                if has_homes && disks != "NVMe"
+                    || !words.iter().all(|word| row.split(' ').any(|part| part == word))
+                {
                     continue;
                 }
                 let hardware = Hardware {
@@ -41,6 +46,7 @@ fn main() {
                     Scene {
                         hardware,
                         workload,
+                        has_homes,
                         replicas,
                         guests,
                     }

@@ -1,31 +1,23 @@
-//! Ages clones of a file system with writes, backups, snapshots and trims, and compares them with a fresh volume, restic,
-//! another build and Vitastor. `benches/README.md` has the method. Under a test runner it runs as `--quick --skip-counts`.
+//! Ages the disks of VMs with writes, backups, snapshots and trims, and compares them with fresh ones, restic, another build and
+//! Vitastor. `benches/README.md` has the method. Under a test runner it runs as `--quick --skip-counts`.
 
 mod ext4;
+mod loads;
 mod month;
 mod site;
+mod sleeping;
 
 use std::ops::Range;
 use std::path::PathBuf;
 
 use clap::{Parser, value_parser};
 use ext4::Ext4;
+use loads::Contenders;
 use month::{Backup, Guest};
-use site::Site;
+use site::{AGED, FRESH, Site};
 use unibody_harness::figures::{range, ratio};
-use unibody_harness::{Job, Metered, Place, Plan, Upkeep, Vitastor, parse_data_size};
+use unibody_harness::{Cost, Job, Metered, Place, Plan, Upkeep, Vitastor, parse_data_size};
 
-/// The name of each load, and its options. Reads come first, because writes replace the aged data.
-const WORKS: [(&str, &str); 7] = [
-    ("read, depth 1", "rw=randread bs=4k"),
-    ("read, depth 32", "rw=randread bs=4k iodepth=32"),
-    ("sequential read of 1 MiB, depth 8", "rw=read bs=1M iodepth=8"),
-    ("commit, depth 1", "rw=randwrite bs=4k fsync=1"),
-    ("write, depth 1", "rw=randwrite bs=4k"),
-    ("write, depth 32", "rw=randwrite bs=4k iodepth=32"),
-    ("sequential write of 1 MiB, depth 8", "rw=write bs=1M iodepth=8"),
-];
-const FRESH: &str = "fresh and alone";
 const OTHER: &str = "the other program";
 
 /// Measures aged volumes on three nodes. It needs root, e2fsprogs, restic, iproute2, nftables and two idle cores.
@@ -37,6 +29,9 @@ struct Args {
     /// The days of aging.
     #[arg(long, default_value = "30", default_value_if("quick", "true", "3"), value_parser = value_parser!(u32).range(2..))]
     days: u32,
+    /// The VMs that age. The first is measured.
+    #[arg(long, default_value = "3", default_value_if("quick", "true", "1"), value_parser = value_parser!(u8).range(1..=3))]
+    clones: u8,
     /// The length of a run.
     #[arg(long, default_value = "10", default_value_if("quick", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     seconds: u32,
@@ -158,61 +153,28 @@ fn backups(guests: &[Guest], sites: usize) {
     );
 }
 
-/// Runs the loads on these MiB of the first clone and of its peers, in turns.
-fn loads(args: &Args, sites: &[Site], fresh: &Metered, mib: Range<u64>) {
-    let (socket, length) = (fresh.attach(1, "fresh"), mib.end - mib.start);
-    let span = format!("offset={}M size={length}M", mib.start);
-    let pieces = |nodes: &Metered, socket: &str| {
-        let job = Job(format!("rw=read bs=1M {span}"));
-        vec![nodes.cost(length, || job.prepare_volume(socket)).reads]
+/// The device operations for a sequential read of these MiB.
+fn pieces(sites: &[Site], mib: &Range<u64>) {
+    let length = mib.end - mib.start;
+    let job = Job(format!("rw=read bs=1M offset={}M size={length}M", mib.start));
+    let cost = |site: &Site, volume| {
+        site.nodes
+            .cost(length, || job.prepare_volume(site.socket(volume)))
     };
-    let aged = sites.iter().map(|site| pieces(&site.nodes, &site.sockets[0]));
-    print_rows(
-        "device reads per sequential MiB",
-        aged,
-        &[(FRESH, pieces(fresh, &socket))],
+    let (aged, fresh) = (
+        Vec::from_iter(sites.iter().map(|site| cost(site, AGED))),
+        cost(&sites[0], FRESH),
     );
-
-    // A test leaves the machine's Vitastor alone.
-    let vitastor = args.bench.then(|| Vitastor::find(args.bytes())).flatten();
-    let (runs, step) = (usize::from(args.runs), if args.quick { 3 } else { 1 });
-    for (row, (work, options)) in WORKS.into_iter().enumerate().step_by(step) {
-        let mut aged = vec![Vec::new(); sites.len()];
-        let mut peers = [FRESH, "aged and alone", "Vitastor with a snapshot"].map(|name| (name, Vec::new()));
-        for seed in row * runs + 1..=(row + 1) * runs {
-            let job = Job(format!(
-                "{options} {span} norandommap time_based runtime={} randrepeat=0 randseed={seed}",
-                args.seconds
-            ));
-            let iops = |socket: &str| match args.quick {
-                true => job.on_any_core(socket).iops,
-                false => job.on_volume(socket).iops,
-            };
-            // Without a new snapshot, only the first run would pay for one.
-            let on_clone = |site: &Site, is_alone: bool| {
-                site.nodes.run(1, "snapshot take vm1 run");
-                let run = || iops(&site.sockets[0]);
-                let iops = if is_alone { run() } else { site.beside_quiet(run) };
-                site.nodes.run(1, "snapshot delete vm1 run");
-                site.nodes.settle();
-                iops
-            };
-            for (site, samples) in sites.iter().zip(&mut aged) {
-                samples.push(on_clone(site, false));
-            }
-            // The node forgets the quiet neighbour meanwhile.
-            peers[0].1.push(iops(&socket));
-            peers[1].1.push(on_clone(&sites[0], true));
-            peers[2]
-                .1
-                .extend(vitastor.iter().map(|peer| peer.run_with_snapshot(&job).iops));
-        }
+    let row = |what, of: fn(&Cost) -> f64| {
         print_rows(
-            &format!("{work}, IOPS"),
-            aged,
-            &peers[..2 + usize::from(vitastor.is_some())],
+            what,
+            aged.iter().map(|cost| vec![of(cost)]),
+            &[(FRESH, vec![of(&fresh)])],
         );
-    }
+    };
+    row("device reads per sequential MiB", |cost| cost.reads);
+    row("MiB that they read", |cost| cost.read_kib / 1024.0);
+    row("MiB sent for it", |cost| cost.sent_kib / 1024.0);
 }
 
 /// `None` if the machine cannot run the nodes.
@@ -221,38 +183,46 @@ fn measure(args: &Args) -> Option<()> {
         counts(args)?;
     }
     let clusters: Vec<_> = args.plans().map(|plan| args.start(plan)).collect::<Option<_>>()?;
-    let (clones, week) = if args.quick { (1, 1) } else { (3, 7) };
+    let (clones, week) = (usize::from(args.clones), if args.quick { 1 } else { 7 });
     let place = args.place();
     let image = Ext4::make(place.str("base.raw"), args.bytes());
-    let sites = Vec::from_iter(
+    let mut sites = Vec::from_iter(
         clusters
             .into_iter()
-            .map(|nodes| Site::new(nodes, &image.path, clones)),
+            .map(|nodes| Site::new(nodes, &image.path, args.bytes(), clones)),
     );
     let mut guests = Vec::from_iter((1..=clones).map(|number| Guest::new(&place, &image, number)));
+    // A test leaves the machine's Vitastor alone.
+    let vitastor = args
+        .bench
+        .then(|| Vitastor::find(args.bytes()))
+        .flatten()
+        .map(|fresh| {
+            let aged = fresh.new_clone(args.bytes());
+            [fresh, aged]
+        });
     for day in 1..=args.days {
         eprintln!("day {day} of {}", args.days);
+        let mut peer = vitastor.as_ref().map(|[_, aged]| aged);
         for guest in &mut guests {
-            guest.live(&sites, day, day.is_multiple_of(week));
+            guest.live(&sites, peer.take(), day, day.is_multiple_of(week));
         }
     }
     for site in &sites {
         guests.iter().for_each(|guest| guest.check(&place, site));
     }
 
-    let fresh = args.start(args.plans().next()?)?;
-    fresh.run(1, &format!("volume create fresh --from {}", guests[0].disk.path));
     print_head(&format!("after {} days", args.days));
     let held = month::held(&image, &guests) as f64;
-    let when_fresh = (fresh.settle() / 2) as f64 / month::held(&guests[0].disk, &[]) as f64;
     let space = sites.iter().map(|site| vec![site.space() as f64 / held]);
-    print_rows(
-        "space of one copy over the data held",
-        space,
-        &[(FRESH, vec![when_fresh])],
-    );
+    print_rows("space of one copy over the data held", space, &[]);
     backups(&guests, sites.len());
-    loads(args, &sites, &fresh, image.database_mib());
+    for site in &mut sites {
+        site.add_fresh(&guests[0].disk.path, args.bytes());
+    }
+    let (sites, vitastor, mib) = (&sites, vitastor.as_ref(), image.database_mib());
+    pieces(sites, &mib);
+    Contenders { sites, vitastor }.measure(args, &mib);
     Some(())
 }
 

@@ -4,7 +4,7 @@ use std::collections::{HashSet, VecDeque};
 use std::process::Command;
 use std::time::Instant;
 
-use unibody_harness::{Place, stdout};
+use unibody_harness::{Place, Vitastor, stdout};
 
 use crate::ext4::{BLOCK, Content, Ext4, check};
 use crate::site::Site;
@@ -60,7 +60,9 @@ impl Guest {
     }
 
     /// Writes, and a backup at night. The last day of a week also has a trim and a snapshot.
-    pub(crate) fn live(&mut self, sites: &[Site], day: u32, ends_week: bool) {
+    ///
+    /// A peer gets the same writes and snapshots, also those of the backups. It cannot trim.
+    pub(crate) fn live(&mut self, sites: &[Site], peer: Option<&Vitastor>, day: u32, ends_week: bool) {
         let (n, writes, mut discards) = (self.number, self.disk.work_a_day(), Vec::new());
         if ends_week {
             discards = self.disk.trim();
@@ -69,14 +71,23 @@ impl Guest {
         let expired = (self.snapshots.len() > KEPT)
             .then(|| self.snapshots.pop_front())
             .flatten();
+        if let Some(peer) = peer {
+            expired
+                .iter()
+                .for_each(|(day, _)| peer.delete_snapshot(&format!("day{day}")));
+            peer.write_blocks(writes.iter().map(|(block, _)| *block));
+            ends_week.then(|| peer.snapshot(&format!("day{day}")));
+            peer.snapshot(&format!("backup{day}"));
+            (day > 1).then(|| peer.delete_snapshot(&format!("backup{}", day - 1)));
+        }
         let live = |site: &Site| {
             site.beside_both(|| {
                 if let Some((day, _)) = &expired {
-                    site.nodes.run(n, &format!("snapshot delete vm{n} day{day}"));
+                    site.snapshot("delete", n, &format!("day{day}"));
                 }
                 site.apply(n, &writes, &discards);
                 if ends_week {
-                    site.nodes.run(n, &format!("snapshot take vm{n} day{day}"));
+                    site.snapshot("take", n, &format!("day{day}"));
                 }
             });
             site.nodes.settle();
@@ -108,7 +119,7 @@ impl Guest {
         }
         site.nodes.run(
             n,
-            &format!("backup restore vm{n} --from ./vm{n} --as restored{n}"),
+            &format!("backup restore vm{n} --volume --from ./vm{n} --as restored{n}"),
         );
         compare(format!("restored{n}"), &self.disk.content);
         site.nodes.run(n, &format!("volume delete restored{n}"));

@@ -1,5 +1,6 @@
-//! A cluster with an image, its clones `vm1`, `vm2` and so on, and two neighbours on the first node.
+//! A cluster with an image, the VMs `vm1`, `vm2` and so on that are made from it, and two neighbours on the first node.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,11 +14,15 @@ use crate::ext4::BLOCK;
 
 const NEIGHBOUR_BYTES: u64 = 16 << 20;
 const DEPTH: usize = 16;
+/// The volumes that are measured: that of the first VM; its content as the disk of a new VM; and the same in a plain volume.
+pub(crate) const AGED: &str = "vm1";
+pub(crate) const FRESH: &str = "fresh";
+pub(crate) const SPREAD: &str = "spread";
 
 pub(crate) struct Site {
     pub(crate) nodes: Metered,
-    /// Those of the clones. Each is on the node with its number.
-    pub(crate) sockets: Vec<String>,
+    /// By volume.
+    sockets: BTreeMap<String, String>,
     quiet: String,
     busy: String,
 }
@@ -52,7 +57,7 @@ fn beside<T>(pause: Duration, mut step: impl FnMut() + Send, work: impl FnOnce()
 }
 
 impl Site {
-    pub(crate) fn new(nodes: Metered, image: &str, clones: usize) -> Self {
+    pub(crate) fn new(nodes: Metered, image: &str, bytes: u64, clones: usize) -> Self {
         let [quiet, busy] = ["quiet", "busy"].map(|name| {
             let socket = nodes.create(name, NEIGHBOUR_BYTES);
             Job::fill(NEIGHBOUR_BYTES).prepare_volume(&socket);
@@ -60,9 +65,11 @@ impl Site {
         });
         nodes.run(1, &format!("image create base --from {image}"));
         let clone = |n| {
-            nodes.run(n, &format!("volume clone base vm{n}"));
             nodes.run(n, &format!("backup connect --to ./vm{n}"));
-            nodes.attach(n, &format!("vm{n}"))
+            (
+                format!("vm{n}"),
+                nodes.create_vm(n, &format!("vm{n}"), "base", bytes),
+            )
         };
         let sockets = (1..=clones).map(clone).collect();
         Site {
@@ -73,9 +80,28 @@ impl Site {
         }
     }
 
+    /// Imports a raw file as the volumes [`FRESH`] and [`SPREAD`].
+    pub(crate) fn add_fresh(&mut self, file: &str, bytes: u64) {
+        self.sockets
+            .insert(FRESH.into(), self.nodes.create_vm(1, FRESH, file, bytes));
+        self.nodes
+            .run(1, &format!("volume create {SPREAD} --from {file}"));
+        self.sockets.insert(SPREAD.into(), self.nodes.attach(1, SPREAD));
+    }
+
+    pub(crate) fn socket(&self, volume: &str) -> &str {
+        &self.sockets[volume]
+    }
+
+    /// Takes or deletes a snapshot of a clone.
+    pub(crate) fn snapshot(&self, verb: &str, clone: usize, name: &str) {
+        self.nodes
+            .run(clone, &format!("snapshot {verb} vm{clone} {name} --volume"));
+    }
+
     /// Writes and discards blocks of a clone, and flushes.
     pub(crate) fn apply(&self, clone: usize, writes: &[(usize, Vec<u8>)], discards: &[Range<usize>]) {
-        let mut client = connect(&self.sockets[clone - 1]);
+        let mut client = connect(self.socket(&format!("vm{clone}")));
         for batch in writes.chunks(DEPTH) {
             for (slot, (at, block)) in batch.iter().enumerate() {
                 client.memory(slot * BLOCK, BLOCK).copy_from_slice(block);

@@ -1,52 +1,97 @@
 //! A Vitastor cluster that is running on this machine already. `VITASTOR_CONF` is the path of its configuration. fio is the
 //! client, with the engine `libfio_vitastor.so`, or the one at `VITASTOR_ENGINE`.
 //!
-//! The cluster needs an image with the name [`IMAGE`] and the size of our volume, which is overwritten.
+//! It needs `vitastor-cli`, which makes the images. All whose names begin with [`IMAGE`] are deleted first.
 //! Only the OSDs count as its daemons.
 
 use std::fs;
 use std::process::Command;
 
-use crate::{Job, JobReport, stdout};
+use crate::{Job, JobReport, Place, stdout, words};
 
 const IMAGE: &str = "unibody-bench";
 
-/// The cluster, with its filled image.
+/// The cluster, with one of its images.
 pub struct Vitastor {
     conf: String,
     engine: String,
+    image: String,
 }
 
 impl Vitastor {
-    /// Fills the image. `None` if no cluster is named.
+    /// Creates and fills an image. `None` if no cluster is named.
     pub fn find(image_bytes: u64) -> Option<Self> {
         let vitastor = Vitastor {
             conf: std::env::var("VITASTOR_CONF").ok()?,
             engine: std::env::var("VITASTOR_ENGINE").unwrap_or("libfio_vitastor.so".into()),
+            image: IMAGE.into(),
         };
         assert!(
             !vitastor.daemons().is_empty(),
             "VITASTOR_CONF is set, but no vitastor-osd runs on this machine"
         );
-        let filled = vitastor.run(&Job::fill(image_bytes)).requests as u64;
-        assert_eq!(
-            filled,
-            image_bytes / Job::FILL_BYTES,
-            "the image should have {image_bytes} bytes"
-        );
-        Some(vitastor)
+        vitastor.cli(&format!("rm --matching {IMAGE}*"));
+        Some(vitastor.filled(IMAGE.into(), image_bytes))
     }
 
-    /// Runs a load after a new snapshot, which it then deletes. This needs `vitastor-cli`.
-    pub fn run_with_snapshot(&self, job: &Job) -> JobReport {
-        let snapshot = format!("{IMAGE}@run");
-        let cli = |verb: &str| {
-            stdout(Command::new("vitastor-cli").args([verb, &snapshot, "--config_path", &self.conf]))
-        };
-        cli("snap-create");
-        let report = self.run(job);
-        cli("rm");
-        report
+    fn cli(&self, line: &str) {
+        stdout(
+            Command::new("vitastor-cli")
+                .args(words(line))
+                .args(["--config_path", &self.conf]),
+        );
+    }
+
+    fn of(&self, image: String) -> Self {
+        Vitastor {
+            conf: self.conf.clone(),
+            engine: self.engine.clone(),
+            image,
+        }
+    }
+
+    fn filled(&self, image: String, bytes: u64) -> Self {
+        self.cli(&format!("create {image} --size {bytes}"));
+        let new = self.of(image);
+        new.run(&Job::fill(bytes));
+        new
+    }
+
+    /// A clone of another filled image.
+    pub fn new_clone(&self, bytes: u64) -> Self {
+        let (base, clone) = (
+            self.filled(format!("{IMAGE}-base"), bytes),
+            format!("{IMAGE}-clone"),
+        );
+        base.snapshot("image");
+        self.cli(&format!("create {clone} --parent {}@image", base.image));
+        self.of(clone)
+    }
+
+    /// Takes a snapshot.
+    pub fn snapshot(&self, name: &str) {
+        self.cli(&format!("snap-create {}@{name}", self.image));
+    }
+
+    /// Deletes one, and waits until it is merged.
+    pub fn delete_snapshot(&self, name: &str) {
+        self.cli(&format!("rm {}@{name}", self.image));
+    }
+
+    /// Writes the blocks of 4 KiB with these numbers, in this order.
+    pub fn write_blocks(&self, blocks: impl Iterator<Item = usize>) {
+        let writes = Vec::from_iter(blocks.map(|block| format!("job write {} 4096\n", block * 4096)));
+        let (place, log) = (Place::new(), writes.concat());
+        fs::write(
+            place.path("log"),
+            format!("fio version 2 iolog\njob add\njob open\n{log}job close\n"),
+        )
+        .unwrap();
+        let report = self.run(&Job(format!(
+            "filename=job iodepth=16 end_fsync=1 read_iolog={}",
+            place.str("log")
+        )));
+        assert_eq!(report.requests as usize, writes.len());
     }
 
     /// Runs a load.
@@ -55,7 +100,7 @@ impl Vitastor {
             fio.arg("--cpus_allowed=1")
                 .arg(format!("--ioengine={}", self.engine))
                 .arg(format!("--conf={}", self.conf))
-                .arg(format!("--image={IMAGE}"))
+                .arg(format!("--image={}", self.image))
         })
     }
 

@@ -135,6 +135,7 @@ fn scene(kind: Kind, workload: Workload, guests: Guests) -> Scene {
     Scene {
         hardware: hardware(3, 4, kind),
         workload,
+        has_homes: false,
         replicas: 96,
         guests,
     }

@@ -94,6 +94,8 @@ struct Volume {
 /// A cluster.
 pub struct Rig {
     hardware: Hardware,
+    /// New volumes have the node of their owner as their home.
+    has_homes: bool,
     state: State,
     observed: ObservedState,
     nodes: Vec<Node>,
@@ -140,6 +142,7 @@ impl Rig {
         };
         let mut rig = Rig {
             hardware,
+            has_homes: false,
             state: State::default(),
             observed: ObservedState::default(),
             nodes: (0..hardware.nodes).map(|_| Node::default()).collect(),

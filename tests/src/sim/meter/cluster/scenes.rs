@@ -30,6 +30,8 @@ pub struct Scene {
     pub hardware: Hardware,
     /// Its volumes.
     pub workload: Workload,
+    /// One copy of each lies on the node of its owner.
+    pub has_homes: bool,
     /// About so many replicas are on each disk.
     pub replicas: u32,
     /// The guests of further volumes.
@@ -51,6 +53,7 @@ impl Scene {
     /// Sets the cluster up, and measures the rebuild.
     pub fn play(self) -> Figures {
         let mut rig = Rig::new(self.hardware);
+        rig.has_homes = self.has_homes;
         let chunks = self.replicas * (self.hardware.nodes * self.hardware.disks) as u32 / 2;
         let count = match self.workload {
             Workload::Huge => 1,

@@ -7,7 +7,7 @@ use unibody_dataplane::code::Scheme;
 use unibody_dataplane::ids::{BLOCK, CHUNK, DiskUuid, VolumeIndex};
 use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpId, OpKind};
 use unibody_state::{
-    Command, Keep, Layout, LayoutCommand, Named, Part, Point, Purpose, SnapshotCommand, planner,
+    Command, Keep, Layout, LayoutCommand, Named, NodeId, Part, Point, Purpose, SnapshotCommand, planner,
 };
 
 use super::{Rig, Volume, node_id, uuid};
@@ -20,8 +20,15 @@ const DEPTH: usize = 32;
 const OPS: usize = 4096;
 
 impl Rig {
+    /// The home of the next volume.
+    fn home(&self) -> Option<NodeId> {
+        let reactor = self.volumes.len() % self.reactors.len();
+        self.has_homes.then(|| node_id(reactor % self.hardware.nodes))
+    }
+
     fn plan(&self, chunks: u32, copies: u32) -> Vec<Vec<DiskUuid>> {
-        let plan = planner::plan_chunks_near(&self.state, chunks, copies, None, None, &BTreeSet::new());
+        let plan =
+            planner::plan_chunks_near(&self.state, chunks, copies, None, self.home(), &BTreeSet::new());
         plan.expect("the cluster should have enough nodes")
     }
 
@@ -65,6 +72,13 @@ impl Rig {
     fn attach(&mut self) -> usize {
         let volume = self.volumes.len();
         let (name, reactor) = (format!("v{volume}"), volume % self.reactors.len());
+        if let Some(node) = self.home() {
+            let (name, id) = (name.clone(), self.state.volumes[&name].id);
+            self.commit(&Command::Layout(LayoutCommand::Home {
+                volume: Named { name, id },
+                node,
+            }));
+        }
         self.commit(&Command::Attach {
             name: name.clone(),
             node: node_id(reactor % self.hardware.nodes),
