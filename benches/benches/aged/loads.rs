@@ -1,5 +1,6 @@
 //! Runs the same loads on fresh and aged volumes of all contenders, in turns.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -161,14 +162,25 @@ impl Contenders<'_> {
     /// One run of each series.
     fn run(&self, args: &Args, row: &mut Row, mib: &Range<u64>, seed: usize) {
         let (work, ours) = (row.work, &self.sites[0]);
-        let job = work.job(mib, args.seconds, seed);
+        // Each run needs its own seed, or it would meet the blocks of the last one.
+        let seed = Cell::new(100 * seed);
+        let next_seed = || seed.replace(seed.get() + 1);
+        let job = || work.job(mib, args.seconds, next_seed());
         let figures = |report: JobReport| (report.requests, report.iops);
         let polling = |site: &Site, volume: &str| match args.quick {
-            true => figures(job.on_any_core(site.socket(volume))),
-            false => figures(job.on_volume(site.socket(volume))),
+            true => figures(job().on_any_core(site.socket(volume))),
+            false => figures(job().on_volume(site.socket(volume))),
         };
-        let sleeping =
-            |volume: &str| sleeping::run(ours.socket(volume), work, mib, args.seconds, seed, !args.quick);
+        let sleeping = |volume: &str| {
+            sleeping::run(
+                ours.socket(volume),
+                work,
+                mib,
+                args.seconds,
+                next_seed(),
+                !args.quick,
+            )
+        };
         // Without a new snapshot, only the first run of writes would pay for one.
         let mut aged = |site: &Site, series: &str, run: &dyn Fn() -> (f64, f64)| {
             let snapshot = |verb| work.writes.then(|| site.snapshot(verb, 1, "run"));
@@ -185,9 +197,10 @@ impl Contenders<'_> {
         let forgotten = Instant::now() + NEIGHBOUR_FORGOTTEN;
         if let Some([fresh, aged]) = self.vitastor {
             work.writes.then(|| aged.snapshot("run"));
-            row.add("Vitastor aged", || figures(aged.run(&job)));
+            row.add("Vitastor aged", || figures(aged.run(&job())));
             work.writes.then(|| aged.delete_snapshot("run"));
-            row.add("Vitastor fresh", || figures(fresh.run(&job)));
+            std::thread::sleep(Duration::from_secs(work.writes.into()));
+            row.add("Vitastor fresh", || figures(fresh.run(&job())));
         }
         for other in &self.sites[1..] {
             row.add("other fresh", || polling(other, FRESH));

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use unibody_client::counters::Counters;
 use unibody_client::waits::{DiskWork, Latencies, NodeWaits, Waits};
-use unibody_dataplane::plane::LinkStatus;
+use unibody_dataplane::plane::{LinkStatus, ShardStatus};
 use unibody_dataplane::waits::{self, Background, Cause, ReactorWaits};
 use unibody_state::NodeId;
 
@@ -110,26 +110,27 @@ impl Agent {
         let clock_us = START.elapsed().as_micros() as u64;
         let disks = shards
             .iter()
-            .flat_map(|shard| &shard.disks)
-            .filter_map(|(index, _, work)| {
-                let disk = self.disks.get(*index);
-                let work = DiskWork {
-                    name: disk.name.clone(),
-                    operations: work.operations,
-                    busy_us: work.busy_us,
-                };
-                Some((disk.uuid?.to_string(), work))
-            });
+            .flat_map(|shard| shard.disks.iter().map(|disk| (shard.reactor.core, disk)));
+        let disks = disks.filter_map(|(core, (index, _, work))| {
+            let disk = self.disks.get(*index);
+            let work = DiskWork {
+                name: disk.name.clone(),
+                core,
+                operations: work.operations,
+                busy_us: work.busy_us,
+            };
+            Some((disk.uuid?.to_string(), work))
+        });
         let mut links = BTreeMap::<_, Vec<_>>::new();
         for end in shards.iter().flat_map(|shard| &shard.links) {
             if let Some(peer) = self.view.state.nodes.get(&NodeId(end.node.0)) {
                 links.entry(&peer.name).or_default().push(end);
             }
         }
-        let mut cores = BTreeMap::new();
-        for reactor in shards.iter().map(|shard| &shard.reactor) {
-            *cores.entry(reactor.core).or_default() += reactor.busy_us;
-        }
+        let cores = shards.iter().map(|ShardStatus { reactor, .. }| {
+            let counters = [("busy_turns", reactor.busy_turns), ("busy_us", reactor.busy_us)];
+            (reactor.core, Counters::from_iter(counters))
+        });
         let kinds = ["read", "write", "flush"].into_iter().enumerate();
         NodeWaits {
             clock_us,
@@ -144,7 +145,7 @@ impl Agent {
                 .map(|(peer, ends)| (peer.clone(), link_counters(&ends)))
                 .collect(),
             speed: None,
-            reactors: cores,
+            reactors: cores.collect(),
             latencies: kinds
                 .map(|(kind, name)| (name.into(), latencies(&reactors, kind)))
                 .collect(),

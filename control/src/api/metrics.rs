@@ -26,7 +26,7 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     let view = api.cluster.view();
     let status = api.own_status().await;
     let status = status.ok_or_else(|| unavailable(busy()))?;
-    let waits = waits::counters(&api, Vec::new()).await.map_err(unavailable)?;
+    let waits = waits::counters(&api, Vec::new()).await.unwrap_or_default();
     let usable = room::space(&view.state).usable;
     let cluster = api.cluster.status();
     // Formatting thousands of volumes would delay the other requests of this thread.

@@ -158,6 +158,12 @@ fn an_operation_counts_once_for_the_disks_or_the_earlier_write_that_it_waits_for
     scene.submit(1, OpKind::Write, &arena);
     let overlap = Wait::Other(crate::waits::Cause::Overlap);
     assert_eq!(sample(&scene), [(second, 10), (overlap, 10)]);
+    scene.silent.push(VolumeDisk(0));
+    scene.submit_at(2, OpKind::Flush, 0..0, &arena);
+    assert_eq!(
+        sample(&scene),
+        [(first, 5), (second, 10), (second, 5), (overlap, 10)]
+    );
 }
 
 #[test]

@@ -28,23 +28,48 @@ impl Mirror {
                 _ => {}
             }
         }
+        let (mut decoding, mut preparing) = (0, 0);
         for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p) && self.pieces[p].out == 0) {
-            report(self.wait_of(p, is_rebuild), time_of(p));
+            match self.wait_of(p, is_rebuild) {
+                _ if self.pieces[p].decoder.is_some() => decoding += time_of(p),
+                Wait::Other(Cause::Replicas) => preparing += time_of(p),
+                wait => report(wait, time_of(p)),
+            }
         }
+        self.divide(
+            decoding,
+            |purpose| matches!(purpose, Purpose::Decode { .. }),
+            &mut report,
+        );
+        self.divide(
+            preparing,
+            |purpose| matches!(purpose, Purpose::Create { .. } | Purpose::Confirm { .. }),
+            &mut report,
+        );
         let flushes = self
             .ops
             .iter()
             .filter(|op| op.waits() && op.kind == OpKind::Flush);
         let flushes = flushes.count() as u64 * time;
-        let flushing = self.disks.iter().filter(|disk| disk.flushing).count() as u64;
-        if flushes > 0 && flushing == 0 {
-            report(Wait::Other(Cause::Replicas), flushes);
+        self.divide(
+            flushes,
+            |purpose| matches!(purpose, Purpose::Flush { .. }),
+            &mut report,
+        );
+        for (d, disk) in (0..).zip(self.disks.iter()).filter(|(_, disk)| disk.direct > 0) {
+            report(Wait::Disk(VolumeDisk(d)), u64::from(disk.direct) * time);
         }
-        for (d, disk) in (0..).zip(self.disks.iter()) {
-            let part = u64::from(disk.direct) * time + if disk.flushing { flushes / flushing } else { 0 };
-            if part > 0 {
-                report(Wait::Disk(VolumeDisk(d)), part);
-            }
+    }
+
+    /// Divides a time among the disks that have requests with a purpose. If none has, replicas are missing.
+    fn divide(&self, time: u64, is_awaited: fn(Purpose) -> bool, report: &mut impl FnMut(Wait, u64)) {
+        if time == 0 {
+            return;
+        }
+        let awaited = || self.requests.iter().filter(|pending| is_awaited(pending.purpose));
+        match awaited().count() as u64 {
+            0 => report(Wait::Other(Cause::Replicas), time),
+            count => awaited().for_each(|pending| report(Wait::Disk(VolumeDisk(pending.disk)), time / count)),
         }
     }
 

@@ -30,16 +30,18 @@ impl Vitastor {
             !vitastor.daemons().is_empty(),
             "VITASTOR_CONF is set, but no vitastor-osd runs on this machine"
         );
-        vitastor.cli(&format!("rm --matching {IMAGE}*"));
+        if vitastor.cli("ls").contains(IMAGE) {
+            vitastor.cli(&format!("rm --matching {IMAGE}*"));
+        }
         Some(vitastor.filled(IMAGE.into(), image_bytes))
     }
 
-    fn cli(&self, line: &str) {
+    fn cli(&self, line: &str) -> String {
         stdout(
             Command::new("vitastor-cli")
                 .args(words(line))
                 .args(["--config_path", &self.conf]),
-        );
+        )
     }
 
     fn of(&self, image: String) -> Self {

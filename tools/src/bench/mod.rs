@@ -31,8 +31,8 @@ use serde_json::{Value, json};
 use turns::Turns;
 use unibody_client::text::size;
 use unibody_client::waits::Explanation;
-use unibody_jobs::cluster_bench::ClusterBench;
 use unibody_jobs::load::work::{Length, Pattern, REQUEST_MAX, Size, Work};
+use unibody_jobs::task::ClusterBench;
 use volumes::Volumes;
 
 use crate::flags::node::NodeArgs;
@@ -351,7 +351,7 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
             }
             match &stage[0].waits {
                 Ok(waits) => println!("{}", waits.lines().join("\n")),
-                Err(why) => println!("{why}"),
+                Err(why) => crate::output::warn([why]),
             }
         }
     }

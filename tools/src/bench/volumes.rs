@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 use unibody_client::Target;
 use unibody_client::waits::{Explanation, Interval, Readings};
 use unibody_state::is_name;
+use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::flags::node::NodeArgs;
 
@@ -29,13 +30,38 @@ fn in_time<T: Send + 'static>(ask: impl FnOnce() -> Result<T> + Send + 'static) 
         .context("the node has not answered in time")?
 }
 
-/// The socket of a volume. That of a VM is refused if the load would destroy its data.
+/// The VM of this machine that uses a socket.
+fn vm_at(socket: &PathBuf) -> Option<String> {
+    let root = RuntimeRoot::from_env();
+    let uses = |name: &String| {
+        root.spec(name)
+            .is_ok_and(|spec| spec.volumes.iter().any(|volume| volume.socket == *socket))
+    };
+    root.names().ok()?.into_iter().find(uses)
+}
+
+/// The socket of a volume. Refuses to overwrite that of a VM, and to take one away from its home.
 fn socket_of(target: &Target, name: &str, writes: bool) -> Result<PathBuf> {
-    if let Target::Cluster(client) = target
-        && writes
-        && let Some(vm) = (client.status()?.volumes.into_iter())
-            .find_map(|volume| volume.vm.filter(|_| volume.volume.name == name))
-    {
+    let vm = match target {
+        Target::Alone(_) => vm_at(&target.local_socket(name)?),
+        Target::Cluster(client) => {
+            let status = client.status()?;
+            let volume = status
+                .volumes
+                .into_iter()
+                .find(|volume| volume.volume.name == name);
+            let (home, vm) = volume.map_or((None, None), |volume| (volume.home, volume.vm));
+            if let Some(home) = home.filter(|home| home.node != status.node) {
+                bail!(
+                    "its home is node {0}: run this there, or give the socket that `unibody volume attach {name} --on {1}` prints",
+                    home.node,
+                    status.node
+                );
+            }
+            vm
+        }
+    };
+    if let Some(vm) = vm.filter(|_| writes) {
         bail!("it belongs to VM {vm}, and this load would overwrite it: use a scratch volume, or only read");
     }
     target.local_socket(name)

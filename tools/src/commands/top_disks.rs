@@ -106,12 +106,12 @@ mod tests {
 
     #[test]
     fn a_small_window_keeps_the_busiest_disks_and_the_verdict() {
-        let reading = |seconds: u64| {
+        let reading = |us: u64| {
             let disks = Map::from_iter((0..24).map(|n| (n.to_string(), json!({ "name": format!("d{n}") }))));
-            let node = json!({ "clock_us": seconds, "disks": disks, "reactors": { "0": 0 }, "all": { "disks": { "17": seconds } } });
+            let node = json!({ "clock_us": us, "disks": disks, "reactors": { "0": {} }, "all": { "disks": { "17": us } } });
             serde_json::from_value(json!({ "nodes": { "n1": node }, "errors": {} })).unwrap()
         };
-        let hardware = Hardware::between(&reading(1), &reading(2));
+        let hardware = Hardware::between(&reading(1_000_000), &reading(2_000_000));
         let text = hardware.text(12);
         assert!(
             text.lines().count() <= 12 && text.contains("22 more rows"),

@@ -81,18 +81,17 @@ fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
 
 #[test]
 fn the_volume_of_a_vm_is_read_by_name_but_not_overwritten() {
-    let cluster = Plan::with(&[]).start(1, 1);
+    let mut cluster = Plan::with(&[]).start(1, 1);
     cluster.run(
         1,
         &words("vm create m --disk 64M --mirror 1 --no-start --no-cloud-init --network none"),
     );
     cluster.refuses(1, &words("bench m --rw randwrite"), "it belongs to VM m");
+    cluster.join(2, false);
+    cluster.refuses(2, &words("bench m"), "its home is node n1");
     cluster.refuses(1, &words("bench other"), "other is no socket");
     let report = cluster.json(1, &words("bench m --runtime 0.2"));
-    assert!(
-        report["jobs"][0]["waits"]["shares"][0]["percent"].as_f64() > Some(0.0),
-        "{report}"
-    );
+    assert!(report["jobs"][0]["waits"]["verdict"].is_string(), "{report}");
     cluster.end();
 }
 

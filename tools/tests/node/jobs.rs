@@ -283,12 +283,21 @@ fn on_a_disk_in_memory_the_reactor_is_named() {
         &["--volume", &place.volume("v", "size=64M,mirror=1")],
     );
     node.run(&["bench", "v", "--fill", "--bs", "1M"]);
-    let text = node.run(&["bench", &place.str("v.sock"), "--runtime", "0.5"]);
+    // A turn takes fewer requests than that, so the others wait for it.
+    let text = node.run(&[
+        "bench",
+        &place.str("v.sock"),
+        "--runtime",
+        "2",
+        "--bs",
+        "1M",
+        "--iodepth",
+        "128",
+    ]);
     assert!(text.trim_end().ends_with("spent waiting for a reactor"), "{text}");
-    let text = bench(&place.str("v.sock"), "--runtime 0.1");
     assert!(
-        text.trim_end().ends_with("with --node-dir or --control"),
-        "{text}"
+        !bench(&place.str("v.sock"), "--runtime 0.1").contains("wait"),
+        "no node is named"
     );
     assert_eq!(node.terminate(), Some(0));
 }

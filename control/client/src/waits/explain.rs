@@ -1,8 +1,9 @@
 //! Divides the time of requests among its causes, from two readings.
 //!
 //! An owner knows only which disk a request has waited for. The other readings divide that time further:
-//! * The part of a link is the time of its requests at the client, less their time at the server's disks. It counts for the
-//!   server's reactor if that is saturated.
+//! * The part of a link is the time of its requests at the client, less their time at the server's disks. A request takes as long on it
+//!   whichever disk it is for, so a slow disk gets no larger part of that than the others.
+//! * A busy reactor delays a request from a link by about two turns, and an operation of one of its disks by one.
 //! * The part of background work is its share of the disk's queue, while it had any request there. That assumes that the disk or
 //!   its link has a queue. A disk that is slow at any depth is named only once the background work has ended.
 //!
@@ -15,8 +16,8 @@ use utoipa::ToSchema;
 
 use super::{NodeWaits, Readings, Waits};
 
-/// A reactor that works for so many percent of the time delays what other nodes send to it.
-const SATURATED: f64 = 85.0;
+/// Less time of requests has too few samples, microseconds.
+const TELLING_US: f64 = 100_000.0;
 /// The causes that an owner tells apart by itself, and what they are called.
 const CAUSES: [(&str, &str); 6] = [
     ("rebuild", "a rebuild or move that uses the same disks"),
@@ -43,7 +44,7 @@ pub struct Share {
 pub struct Explanation {
     /// The main cause, in a sentence.
     pub verdict: String,
-    /// All parts, the largest first. Empty if there were no requests.
+    /// All parts, the largest first. Empty if requests have hardly waited.
     pub shares: Vec<Share>,
     /// What else there is to know.
     pub notes: Vec<String>,
@@ -123,8 +124,20 @@ impl Pair<'_> {
         self.rate(|reading| reading.links.get(peer)?.get(counter))
     }
 
-    fn reactor_percent(&self, core: &usize) -> f64 {
-        (100.0 * self.rate(|reading| reading.reactors.get(core).copied())).min(100.0)
+    /// The part of the time in which a reactor had work.
+    fn busy(&self, core: usize) -> f64 {
+        self.rate(|reading| reading.reactors.get(&core)?.get("busy_us"))
+            .min(1.0)
+    }
+
+    /// How long something that arrives at any time waits for a turn of a reactor, microseconds.
+    fn turn_us(&self, core: usize) -> f64 {
+        let turns = self.rate(|reading| reading.reactors.get(&core)?.get("busy_turns"));
+        if turns > 0.0 {
+            self.busy(core).powi(2) / turns
+        } else {
+            0.0
+        }
     }
 }
 
@@ -140,7 +153,7 @@ struct Sums(BTreeMap<(&'static str, String), f64>);
 
 impl Sums {
     fn add(&mut self, cause: &'static str, what: String, requests: f64) {
-        if requests > 0.0 {
+        if requests > 1e-9 {
             *self.0.entry((cause, what)).or_default() += requests;
         }
     }
@@ -204,13 +217,30 @@ impl<'a> Interval<'a> {
         self.sum(|reading| reading.all.disks.get(disk).copied())
     }
 
-    /// The requests of one node to another that were on the link, and all of them.
-    fn on_link(&self, from: &str, to: &str) -> Option<(f64, f64)> {
-        let asked = self.nodes.get(from)?.link(to, "asked_us");
-        Some((
-            (asked - self.nodes.get(to)?.link(from, "served_us")).max(0.0),
-            asked,
-        ))
+    /// The requests of one node to another that were on the link.
+    fn on_link(&self, from: &str, to: &str) -> Option<f64> {
+        Some(
+            (self.nodes.get(from)?.link(to, "asked_us") - self.nodes.get(to)?.link(from, "served_us"))
+                .max(0.0),
+        )
+    }
+
+    /// The part of an owner's waits for a disk of a node that was on the link.
+    fn link_part(&self, owner: &str, node: &str, disk: &str) -> f64 {
+        let waiting = |disk: &str| {
+            let background =
+                self.nodes[owner].rate(|reading| reading.background.get(disk)?.get("requests_us"));
+            background + self.nodes[owner].rate(|reading| reading.all.disks.get(disk).copied())
+        };
+        let mut all = Vec::from_iter(self.nodes[node].now.disks.keys().map(|disk| waiting(disk)));
+        all.sort_by(f64::total_cmp);
+        // Each disk gets an equal part of what is left, or all its waits if those are less.
+        let (mut left, mut each) = (self.on_link(owner, node).unwrap_or(0.0), 0.0);
+        for (done, waiting) in all.iter().enumerate() {
+            each = waiting.min(left / (all.len() - done) as f64);
+            left -= each;
+        }
+        part(each, waiting(disk))
     }
 
     /// Divides the requests of an owner that were waiting for a disk.
@@ -235,23 +265,15 @@ impl<'a> Interval<'a> {
                 requests,
             );
         };
-        let on_link = self
-            .on_link(owner, node)
-            .map_or(0.0, |(some, all)| requests * part(some, all));
-        match pair
-            .now
-            .reactors
-            .keys()
-            .any(|core| pair.reactor_percent(core) >= SATURATED)
-        {
-            true => sums.add("reactor", of_node("a reactor", node), on_link),
-            false => sums.add("link", format!("the link from {owner} to {node}"), on_link),
-        }
-        sums.add(
-            "disk",
-            of_node(&format!("disk {}", work.name), node),
-            requests - on_link,
-        );
+        let turn_us = pair.turn_us(work.core);
+        let on_link = requests * self.link_part(owner, node, disk);
+        let arriving = 2.0 * turn_us * self.nodes[owner].link(node, "requests");
+        let link = on_link * (1.0 - part(arriving, self.on_link(owner, node).unwrap_or(0.0)));
+        let completing = turn_us * pair.rate(|reading| Some(reading.disks.get(disk)?.operations));
+        let device = (requests - on_link) * (1.0 - part(completing, background + self.waiting(disk)));
+        sums.add("link", format!("the link from {owner} to {node}"), link);
+        sums.add("disk", of_node(&format!("disk {}", work.name), node), device);
+        sums.add("reactor", of_node("a reactor", node), requests - link - device);
     }
 
     /// Adds the requests that `of` chooses at an owner. Returns those that waited in their queue for the sake of neighbours.
@@ -268,18 +290,19 @@ impl<'a> Interval<'a> {
         let disks = Vec::from_iter(
             disks.map(|disk| (disk, pair.rate(|reading| of(reading)?.disks.get(disk).copied()))),
         );
-        let sampled = CAUSES
-            .iter()
-            .map(|known| cause(known.0))
-            .chain(disks.iter().map(|disk| disk.1));
-        let sampled: f64 = sampled.sum();
+        let at_disks: f64 = disks.iter().map(|disk| disk.1).sum();
+        // Buffers run short behind the volume's own requests, so these say what the others are waiting for.
+        let cause = |name: &str| {
+            if name == "buffers" && at_disks > 0.0 {
+                0.0
+            } else {
+                cause(name)
+            }
+        };
+        let sampled = at_disks + CAUSES.iter().map(|known| cause(known.0)).sum::<f64>();
         // Requests that hang have not ended. Those that end within a turn are in no sample.
         let all = sampled.max(pair.rate(|reading| Some(of(reading)?.served_us)));
-        let reactor = if sampled > 0.0 {
-            cause("reactor").min(all)
-        } else {
-            all
-        };
+        let reactor = cause("reactor").min(all);
         let scale = if sampled > 0.0 {
             (all - reactor) / sampled
         } else {
@@ -314,6 +337,14 @@ impl<'a> Interval<'a> {
             }
         }
         let all: f64 = sums.0.values().sum();
+        let longest_us = self
+            .nodes
+            .values()
+            .map(|pair| pair.now.clock_us - pair.before.clock_us)
+            .max();
+        if all * (longest_us.unwrap_or(0) as f64) < TELLING_US {
+            sums.0.clear();
+        }
         let share = |((cause, what), requests): ((&str, String), f64)| Share {
             cause: cause.into(),
             what,
@@ -322,7 +353,7 @@ impl<'a> Interval<'a> {
         let mut shares = Vec::from_iter(sums.0.into_iter().map(share));
         shares.sort_by(|a, b| b.percent.total_cmp(&a.percent));
         let mut notes = self.notes.clone();
-        if held_back > all / 10.0 {
+        if held_back > (all / 10.0).max(0.1) {
             notes.push(format!(
                 "on average {held_back:.1} more requests were held back in their queues, so that quiet volumes stay fast"
             ));
@@ -362,7 +393,7 @@ impl<'a> Interval<'a> {
                         .speed
                         .map(|speed| 100.0 * part(bytes_per_s, speed as f64)),
                     requests_per_s: 1e6 * requests,
-                    round_trip_us: on_link.map(|(some, _)| some / requests),
+                    round_trip_us: on_link.map(|waiting| waiting / requests),
                 });
             }
             loads
@@ -370,7 +401,7 @@ impl<'a> Interval<'a> {
                 .extend(pair.now.reactors.keys().map(|core| ReactorLoad {
                     node: node.into(),
                     core: *core,
-                    busy_percent: pair.reactor_percent(core),
+                    busy_percent: 100.0 * pair.busy(*core),
                 }));
         }
         loads
@@ -386,7 +417,7 @@ fn verdict(shares: &[Share]) -> String {
     let sum = |shares: &[&Share]| shares.iter().map(|share| share.percent).sum::<f64>();
     let kinds = shares.iter().map(|share| of_cause(&share.cause));
     let Some(main) = kinds.max_by(|a, b| sum(a).total_cmp(&sum(b))) else {
-        return "there were no requests".into();
+        return "requests have hardly waited".into();
     };
     let (Share { cause, what, percent }, all) = (main[0], sum(&main));
     match *percent >= 0.6 * all {

@@ -53,8 +53,9 @@ pub struct NodeWaits {
     pub links: BTreeMap<String, Counters>,
     /// The speed of its network interface for one connection, bytes a second, if the kernel knows it.
     pub speed: Option<u64>,
-    /// The time for which each reactor was working, by its core.
-    pub reactors: BTreeMap<usize, u64>,
+    /// By the core of a reactor: its turns with work (`busy_turns`), and their time (`busy_us`).
+    #[schema(value_type = BTreeMap<String, BTreeMap<String, u64>>)]
+    pub reactors: BTreeMap<usize, Counters>,
     /// The latencies of all requests, by kind: `read`, `write` and `flush`.
     pub latencies: BTreeMap<String, Latencies>,
 }
@@ -79,6 +80,8 @@ pub struct Waits {
 pub struct DiskWork {
     /// The name of the disk.
     pub name: String,
+    /// The core of its reactor.
+    pub core: usize,
     /// Its operations.
     pub operations: u64,
     /// The time in which it had at least one.

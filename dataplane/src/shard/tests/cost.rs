@@ -133,6 +133,9 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
 #[test]
 fn the_counting_of_waits_adds_less_than_two_percent_to_the_cheapest_request() {
     let mut served = Served::new(1);
+    // The first read tells the disk the stable version, and the second is direct.
+    served.offer(false, 4096);
+    served.until(Served::is_answered);
     served.offer(false, 4096);
     let shard = &mut served.scene.shard;
     let whole = count(|| {

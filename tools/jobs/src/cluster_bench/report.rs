@@ -204,7 +204,7 @@ impl Measured {
 }
 
 impl Report {
-    pub(super) fn new(
+    pub(crate) fn new(
         status: &ClusterStatus,
         (bytes, mirror): (u64, u32),
         mut nodes: Vec<NodeResult>,

@@ -2,8 +2,9 @@
 //!
 //! * on the node: `runner` talks to the node that has started it; `work` chooses the job; `pieces` writes and reads volumes;
 //!   `browser` answers questions about the files of a guest
-//! * at the user: `files` are what is uploaded; `remote` submits and follows a task
+//! * at the user: `files` are what is uploaded; `remote` submits and follows a task; `bench` those of a benchmark
 
+mod bench;
 mod browser;
 mod each_vm;
 mod files;
@@ -12,6 +13,7 @@ mod remote;
 mod runner;
 mod work;
 
+pub use bench::ClusterBench;
 pub use browser::browse;
 pub use files::Files;
 pub use pieces::{read, write};

@@ -3,7 +3,7 @@
 import { useGet } from '../../api/client';
 import { capital, url } from '../../format';
 import type { Api } from '../../types';
-import { Card, Loading } from '../../ui/layout';
+import { Card } from '../../ui/layout';
 import { ProgressBar } from '../../ui/progress';
 
 const SHARES_MAX = 5;
@@ -26,7 +26,7 @@ export function WaitsCard({ vm }: { vm: string }) {
           ))}
         </>
       ) : (
-        <Loading error={error} />
+        <p>{error ?? 'Watching its requests…'}</p>
       )}
     </Card>
   );
