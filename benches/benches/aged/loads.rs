@@ -61,7 +61,6 @@ const TABLES: [&[(&str, &str, &str)]; 3] = [
             "Vitastor fresh",
         ),
         ("spread, to Vitastor", "spread", "Vitastor fresh"),
-        ("spread, to the other program", "spread", "other fresh"),
     ],
     &[
         ("aged, IOPS", "aged", ""),

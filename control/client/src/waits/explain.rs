@@ -144,6 +144,7 @@ impl Pair<'_> {
 /// The time between two readings.
 pub struct Interval<'a> {
     nodes: BTreeMap<&'a str, Pair<'a>>,
+    absent_disks: &'a BTreeMap<String, String>,
     notes: Vec<String>,
 }
 
@@ -201,6 +202,7 @@ impl<'a> Interval<'a> {
             .map(|(node, why)| format!("node {node} is left out: {why}"));
         Interval {
             nodes,
+            absent_disks: &now.absent_disks,
             notes: notes.collect(),
         }
     }
@@ -259,9 +261,10 @@ impl<'a> Interval<'a> {
             .iter()
             .find_map(|(node, pair)| Some((node, pair, pair.now.disks.get(disk)?)));
         let Some((node, pair, work)) = found else {
+            let node = self.absent_disks.get(disk).map_or("", String::as_str);
             return sums.add(
                 "disk",
-                format!("disk {disk}, which is not in service or not reported"),
+                of_node(&format!("the absent disk {disk}"), node),
                 requests,
             );
         };

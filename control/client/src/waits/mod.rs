@@ -21,13 +21,16 @@ pub struct Readings {
     pub nodes: BTreeMap<String, NodeWaits>,
     /// Why there is no reading, by node.
     pub errors: BTreeMap<String, String>,
+    /// The nodes of the disks that no reading has, by their identities.
+    #[serde(default)]
+    pub absent_disks: BTreeMap<String, String>,
 }
 
 impl Readings {
     pub(crate) fn of_standalone_node(reading: NodeWaits) -> Self {
         Readings {
             nodes: [(String::new(), reading)].into(),
-            errors: BTreeMap::new(),
+            ..Readings::default()
         }
     }
 }

@@ -10,7 +10,7 @@ const SECOND: u64 = 1000 * MS;
 
 /// The readings before and after a second in which counters have grown from zero. `a` and `b` are added to those of these nodes.
 fn readings(waits: &Value, a: &Value, b: &Value) -> [Readings; 2] {
-    let mut now = json!({ "errors": {}, "nodes": {
+    let mut now = json!({ "errors": {}, "absent_disks": { "Y": "b" }, "nodes": {
         "a": { "clock_us": 2 * SECOND, "disks": { "X": { "name": "x" } }, "all": waits, "volumes": { "v": waits } },
         "b": { "clock_us": 2 * SECOND, "disks": { "Y": { "name": "y" }, "Z": { "name": "z" } } },
     } });
@@ -134,11 +134,7 @@ fn a_node_without_two_readings_is_left_out_and_named() {
         explanation.notes,
         ["node b is left out: it has only just begun to answer"]
     );
-    assert!(
-        explanation
-            .verdict
-            .ends_with("disk Y, which is not in service or not reported")
-    );
+    assert!(explanation.verdict.ends_with("the absent disk Y of b"));
 }
 
 #[test]

@@ -73,5 +73,15 @@ pub(crate) async fn read(handle: &ClusterHandle, volumes: &[String], of_all: boo
             Err(why) => _ = readings.errors.insert(name_of(state, node), why.error),
         }
     }
+    for (disk, record) in state.disks.iter().filter(|_| of_all) {
+        let (disk, node) = (disk.to_string(), name_of(state, record.node));
+        if !readings
+            .nodes
+            .get(&node)
+            .is_some_and(|reading| reading.disks.contains_key(&disk))
+        {
+            readings.absent_disks.insert(disk, node);
+        }
+    }
     readings
 }

@@ -152,7 +152,7 @@ impl Measured {
                 (percent, format!("{percent:.0} %"))
             });
             format!(
-                r#"<tr><td>{}<td class="bar"><i style="width:{width:.1}%;background:#0072b2"></i><td class>{text}<td class>{more}"#,
+                r#"<tr><td>{}<td class="bar" style="width:12em"><i style="width:{width:.1}%;background:#0072b2"></i><td class>{text}<td class>{more}"#,
                 escape(what)
             )
         };
@@ -272,7 +272,7 @@ impl Report {
         let summary = self.loads.iter().map(|one| {
             let (figures, verdict) = (one.figures().join("<td class>"), escape(&one.waits.verdict));
             format!(
-                "<tr><td class>{}<td class>{figures}<td>{verdict}.<br><small>Busiest: {}</small>",
+                "<tr><td>{}<td class>{figures}<td>{verdict}.<br><small>Busiest: {}</small>",
                 escape(&one.load),
                 one.busiest()
             )
