@@ -156,6 +156,7 @@ export async function snapshot({ admin, cluster }) {
   await admin.choose('first', 'Clone', { 'Name of the clone': 'copy' });
   await admin.act('Start', { Node: 'n2' });
   await admin.seesState('Running');
+  await admin.go('vms/echo');
   await admin.sees(/In the last two seconds, .*wait/);
 }
 
