@@ -176,6 +176,24 @@ fn busy_guests_keep_their_latency() {
     }
 }
 
+/// Reads of the failed disk's data become remote ones. So the p99 without a home is the measure.
+#[test]
+fn guests_with_a_home_are_no_slower_beside_a_rebuild_than_those_without() {
+    let [spread, at_home] = [false, true].map(|has_homes| {
+        Scene {
+            has_homes,
+            ..scene(Kind::STREAMING_NVME, Workload::Small(48), Guests::Busy(5_000))
+        }
+        .play()
+    });
+    assert!(
+        at_home.p99.0 < spread.p99.0
+            && at_home.p99.1 <= spread.p99.1
+            && at_home.outcome.bytes >= spread.outcome.bytes,
+        "{spread:?} {at_home:?}"
+    );
+}
+
 #[test]
 fn many_owners_do_not_queue_so_much_that_a_returning_hard_disk_is_abandoned() {
     let mut rig = Rig::new(Hardware {
