@@ -187,7 +187,7 @@ fn guests_with_a_home_are_no_slower_beside_a_rebuild_than_those_without() {
         .play()
     });
     assert!(
-        at_home.p99.0 < spread.p99.0
+        3 * at_home.p99.0 < 2 * spread.p99.0
             && at_home.p99.1 <= spread.p99.1
             && at_home.outcome.bytes >= spread.outcome.bytes,
         "{spread:?} {at_home:?}"

@@ -177,19 +177,16 @@ fn the_copies_of_a_node_with_several_failure_domains_can_leave_for_a_new_node() 
 #[test]
 fn data_follows_a_migration_soon_and_a_failover_or_a_maintenance_after_a_day() {
     type Leave = fn(&mut Cluster);
+    let (soon, day) = (30, 24 * 60);
     let cases: [(Option<u64>, Leave, u32); 4] = [
         (
             Some(1),
             |cluster| cluster.migrate("a", 2, MoveCause::Operator),
-            CHOSEN_MINUTES,
+            soon,
         ),
-        (
-            Some(1),
-            |cluster| cluster.migrate("a", 2, MoveCause::Vacate),
-            DISPLACED_MINUTES,
-        ),
-        (Some(1), |cluster| cluster.restart("a", 2), DISPLACED_MINUTES),
-        (None, |cluster| cluster.restart("a", 2), CHOSEN_MINUTES),
+        (Some(1), |cluster| cluster.migrate("a", 2, MoveCause::Vacate), day),
+        (Some(1), |cluster| cluster.restart("a", 2), day),
+        (None, |cluster| cluster.restart("a", 2), soon),
     ];
     for (home, leave, wait) in cases {
         let (mut cluster, mut stays) = (Cluster::new(5, 2), Stays::default());
