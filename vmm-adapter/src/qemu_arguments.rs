@@ -41,6 +41,9 @@ pub(crate) struct Hardware {
     pub(crate) version: (i64, i64),
     /// The bus of each device that has an id.
     pub(crate) buses: BTreeMap<String, String>,
+    /// It has an empty slot for a processor: see [`processors`].
+    #[serde(default)]
+    pub(crate) has_processor_slot: bool,
 }
 
 impl Hardware {
@@ -92,6 +95,17 @@ pub(crate) fn extra_memory(accel: Accel, version: (i64, i64)) -> u64 {
         64 << 10
     } else {
         0
+    }
+}
+
+/// The value of `-smp`. An emulated machine with room for only one processor runs without the guest's memory barriers, although its
+/// devices are served by other threads. The guest then misses an interrupt now and then, and its disk hangs. An empty slot for a
+/// second processor keeps the barriers.
+fn processors(spec: &VmSpec, accel: Accel, running: Option<&Hardware>) -> String {
+    let needs_slot = accel == Accel::Tcg && spec.vcpus == 1;
+    match running.map_or(needs_slot, |running| running.has_processor_slot) {
+        true => format!("{},maxcpus=2", spec.vcpus),
+        false => spec.vcpus.to_string(),
     }
 }
 
@@ -187,6 +201,7 @@ pub(crate) fn arguments(
     let mut args: Vec<String> = Vec::new();
     let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
     let memory = spec.memory.0 + extra_memory(accel, version);
+    let smp = processors(spec, accel, running);
     // Without `enforce`, QEMU leaves out the features of a model that this processor lacks.
     let model = spec
         .cpu_model()
@@ -215,7 +230,7 @@ pub(crate) fn arguments(
     if spec.machine.windows {
         option("rtc", "base=localtime,driftfix=slew".to_owned());
     }
-    option("smp", spec.vcpus.to_string());
+    option("smp", smp);
     option("m", format!("{}K", memory >> 10));
     option(
         "object",

@@ -114,10 +114,13 @@ pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardw
             spec.name
         )));
     }
+    let slots = monitor.ask("query-hotpluggable-cpus", json!({}))?;
+    let is_empty = |slot: &Value| slot["qom-path"].is_null();
     let mut hardware = Hardware {
         machine: monitor.property("/machine", "type")?.replace("-machine", ""),
         version: monitor.version,
         buses: Default::default(),
+        has_processor_slot: slots.as_array().is_some_and(|slots| slots.iter().any(is_empty)),
     };
     for device in monitor.devices()?.into_iter().filter(|device| device != "type") {
         let bus = monitor.property(&format!("/machine/peripheral/{device}"), "parent_bus")?;

@@ -64,6 +64,28 @@ fn a_released_definition_keeps_its_hardware() {
 }
 
 #[test]
+fn a_single_emulated_processor_gets_an_empty_slot_and_a_running_guest_keeps_what_it_has() {
+    let spec = VmSpec { vcpus: 1, ..spec() };
+    let dir = RuntimeRoot::new("/r").vm("v");
+    let smp = |accel, running: Option<&str>| {
+        let running = running.map(|more| {
+            let text = format!(r#"{{"machine":"pc-q35-7.2","version":[7,2],"buses":{{}}{more}}}"#);
+            serde_json::from_str::<Hardware>(&text).unwrap()
+        });
+        let passed = Passed::default();
+        let line = arguments(&spec, accel, &dir, &passed, None, (7, 2), running.as_ref());
+        line.into_iter().skip_while(|word| word != "-smp").nth(1).unwrap()
+    };
+    assert_eq!(smp(Accel::Tcg, None), "1,maxcpus=2");
+    assert_eq!(smp(Accel::Kvm, None), "1");
+    assert_eq!(smp(Accel::Tcg, Some("")), "1");
+    assert_eq!(
+        smp(Accel::Tcg, Some(r#","has_processor_slot":true"#)),
+        "1,maxcpus=2"
+    );
+}
+
+#[test]
 fn uefi_boots_the_first_volume_and_cloud_init_has_its_own_disk() {
     let text = "name='v'\nmemory='1G'\n[boot]\nuefi=true\n[cloud_init]\ninstance='i'\n[[volumes]]\nname='a'\nsocket='/s'";
     let spec = VmSpec::parse(text).unwrap();

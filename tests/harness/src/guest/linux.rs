@@ -62,7 +62,8 @@ impl LinuxGuest {
             "512M",
         ]);
         command.args(["-object", "memory-backend-memfd,id=mem0,size=512M,share=on"]);
-        command.args(["-smp", &vcpus.to_string()]);
+        // With room for only one processor, QEMU leaves out the guest's memory barriers, and the guest misses interrupts.
+        command.args(["-smp", &format!("{vcpus},maxcpus={}", vcpus.max(2))]);
         command.arg("-kernel").arg(&kernel).arg("-initrd").arg(&initramfs);
         command.args([
             "-append",
