@@ -106,6 +106,8 @@ fn both_sites_notice_a_second_copy_and_no_command_takes_its_data() {
     first.share_repository(&third);
     third.run(1, &words("standby follow web"));
     let real = back_up(&second, "2");
+    // Only a later backup shows that the first site goes on, and the times of backups are whole seconds.
+    crate::cluster::pause(1.0);
     let outdated = back_up(&first, "3");
     await_alert(&first, ALERT, true);
     first.refuses(1, &words("standby hand-over web"), "another site has run web");
