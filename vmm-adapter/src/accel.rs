@@ -53,6 +53,13 @@ impl KvmSigns {
         }
     }
 
+    /// The same as [`KvmSigns::choose`], for a VMM without emulation.
+    pub(crate) fn only_kvm(&self) -> Result<(Accel, Option<String>), String> {
+        self.device.as_ref().map_err(|error| no_kvm(error))?;
+        let slow = "the guest runs with KVM; but the processor's flags show neither vmx nor svm, so this KVM may be very slow";
+        Ok((Accel::Kvm, (!self.processor).then(|| slow.to_owned())))
+    }
+
     /// Chooses the accelerator for a specification. Returns a notice for the user, too, if the guest will be slow. An error says
     /// why the requested accelerator cannot be used.
     pub(crate) fn choose(&self, requested: Accelerator) -> Result<(Accel, Option<String>), String> {
@@ -84,6 +91,13 @@ pub fn auto_accelerator() -> (Accel, String) {
 pub(crate) fn open_kvm() -> Result<(), String> {
     let device = File::options().read(true).write(true).open("/dev/kvm");
     device.map(drop).map_err(|error| error.to_string())
+}
+
+/// Why a VMM without emulation cannot run, if `/dev/kvm` has failed with this error.
+pub(crate) fn no_kvm(error: &str) -> String {
+    format!(
+        "it needs KVM, and /dev/kvm does not open ({error}); load the kvm module or give this user access"
+    )
 }
 
 fn has_virtualisation(cpuinfo: &str) -> bool {

@@ -108,6 +108,13 @@ pub(crate) fn connect(path: &Path, timeout: Duration) -> std::io::Result<UnixStr
     Ok(UnixStream::from(socket))
 }
 
+/// Connects to the socket of a serial port. A VMM that accepts nothing must not hold up the consoles of others.
+pub(crate) fn connect_console(socket: &Path) -> Result<UnixStream, VmmError> {
+    connect(socket, Duration::from_secs(1))
+        .and_then(|stream| stream.set_write_timeout(None).map(|()| stream))
+        .map_err(VmmError::io("connecting to the serial port", socket))
+}
+
 /// Asks for the number of queues that a volume is served with.
 fn queue_count(stream: &mut UnixStream) -> std::io::Result<u64> {
     let mut acknowledge = header(SET_PROTOCOL_FEATURES, VERSION, 8);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::VmmKind;
+use crate::VmmName;
 use crate::spec::SpecError;
 
 /// Why an operation on a VM failed.
@@ -11,11 +11,30 @@ pub enum VmmError {
     /// The specification is not valid.
     #[error(transparent)]
     Spec(#[from] SpecError),
+    /// No file defines a VMM of this name.
+    #[error("there is no VMM {name}: see `unibody vm vmms`, or define it in {path}")]
+    Undefined {
+        /// The name.
+        name: VmmName,
+        /// The file that would define it.
+        path: PathBuf,
+    },
+    /// The file that defines a VMM is wrong.
+    #[error("{path}: {problem}")]
+    BadFile {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong, and in which line.
+        problem: String,
+    },
+    /// This machine lacks something that the VM needs under any VMM.
+    #[error("this VM cannot run here: {0}")]
+    Machine(String),
     /// The VMM's program was not found.
     #[error("{kind} is not installed: {searched}; install it or point {variable} at the program")]
     NoBinary {
         /// Which VMM.
-        kind: VmmKind,
+        kind: VmmName,
         /// Where the search took place.
         searched: String,
         /// The environment variable that can name the program.
@@ -25,7 +44,7 @@ pub enum VmmError {
     #[error("{kind} cannot run this VM here: {problem}")]
     Unsupported {
         /// Which VMM.
-        kind: VmmKind,
+        kind: VmmName,
         /// What is missing and what to change.
         problem: String,
     },
@@ -43,7 +62,7 @@ pub enum VmmError {
         /// The VM.
         name: String,
         /// The VMM that runs it.
-        kind: VmmKind,
+        kind: VmmName,
         /// Its process id.
         pid: u32,
     },
@@ -53,15 +72,15 @@ pub enum VmmError {
         /// The VM.
         name: String,
     },
-    /// The VM is running under the other VMM.
+    /// The VM is running under another VMM.
     #[error("VM {name} runs under {running}, not under {asked}; address it there, or swap it")]
     OtherVmm {
         /// The VM.
         name: String,
         /// The VMM that runs it.
-        running: VmmKind,
+        running: VmmName,
         /// The VMM that was asked.
-        asked: VmmKind,
+        asked: VmmName,
     },
     /// Another command has locked the VM.
     #[error("another command is working on VM {name}; wait for it, or find the process that holds {lock}")]
@@ -75,7 +94,7 @@ pub enum VmmError {
     #[error("{kind} ended while starting the VM; the last lines of its log {log}:\n{tail}")]
     StartFailed {
         /// Which VMM.
-        kind: VmmKind,
+        kind: VmmName,
         /// Its log file.
         log: PathBuf,
         /// The last lines of the log.
@@ -85,7 +104,7 @@ pub enum VmmError {
     #[error("{kind} refused {request}: {answer}")]
     Refused {
         /// Which VMM.
-        kind: VmmKind,
+        kind: VmmName,
         /// The request.
         request: &'static str,
         /// The VMM's answer.
@@ -95,7 +114,7 @@ pub enum VmmError {
     #[error("{kind} did not answer {request} on {socket} within {seconds} s; if this repeats, kill the VM")]
     NoAnswer {
         /// Which VMM.
-        kind: VmmKind,
+        kind: VmmName,
         /// The request.
         request: &'static str,
         /// Its API socket.

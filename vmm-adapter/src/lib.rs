@@ -1,4 +1,5 @@
-//! One VM specification, several virtual machine monitors: Cloud Hypervisor and QEMU behind the trait [`Vmm`].
+//! One VM specification, several virtual machine monitors behind the trait [`Vmm`]: Cloud Hypervisor, QEMU, and those that root
+//! defines in a file ([`Profile`]). Other code asks for a VMM's [`Feature`]s, never for its name.
 //!
 //! A VM outlives the command that started it: its process has its own session, and a runtime directory ([`RuntimeRoot`])
 //! by which every later command finds it. Its disks are vhost-user-blk sockets of the data plane. The VMM itself holds no
@@ -13,96 +14,57 @@
 mod accel;
 mod backend;
 mod binary;
+mod catalog;
 mod cloud_hypervisor;
-mod cloud_hypervisor_config;
+mod command;
 mod error;
+mod feature;
 pub mod guest;
 mod jail;
+mod kind;
 mod lifecycle;
 mod lines;
 mod logs;
-mod lost;
 pub mod migration;
+mod mover;
 mod process;
+mod profile;
 mod qemu;
-mod qemu_arguments;
 mod reaper;
 mod runtime;
 pub mod spec;
-mod terminal;
 mod timeout;
 mod tpm;
-mod uefi;
 mod user_data;
 
-use std::fmt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
 pub use accel::{Accel, auto_accelerator};
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
-pub use cloud_hypervisor::CloudHypervisor;
+pub use catalog::{choose, find};
 pub use error::VmmError;
+pub use feature::Feature;
 pub use jail::companion::{confine_self, confine_tool};
 pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
+pub use kind::{Firmware, VmmKind, VmmName};
+pub use mover::Mover;
 pub use process::{Process, reset_oom_score};
-pub use qemu::Qemu;
+pub use profile::{Profile, VMM_DIR_ENV};
 pub use qemu::agent::GuestAgent;
+pub use qemu::uefi::secure_firmware;
 pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
-use serde::{Deserialize, Serialize};
-pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec, fuzz_spec};
+use serde::Serialize;
+pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec};
 pub use timeout::Timeout;
-pub use uefi::secure_firmware;
 pub use user_data::check_user_data;
-
-/// The supported virtual machine monitors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum VmmKind {
-    /// Cloud Hypervisor.
-    CloudHypervisor,
-    /// QEMU.
-    Qemu,
-}
-
-impl VmmKind {
-    /// All of them, the preferred one first.
-    pub const ALL: [VmmKind; 2] = [VmmKind::CloudHypervisor, VmmKind::Qemu];
-
-    /// The adapter for this VMM. It manages the VMs under `root`.
-    pub fn adapter(self, root: RuntimeRoot) -> Box<dyn Vmm> {
-        match self {
-            VmmKind::CloudHypervisor => Box::new(CloudHypervisor::new(root)),
-            VmmKind::Qemu => Box::new(Qemu::new(root)),
-        }
-    }
-}
-
-impl fmt::Display for VmmKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            VmmKind::CloudHypervisor => "cloud-hypervisor",
-            VmmKind::Qemu => "qemu",
-        })
-    }
-}
-
-impl std::str::FromStr for VmmKind {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        VmmKind::ALL
-            .into_iter()
-            .find(|kind| kind.to_string() == text)
-            .ok_or_else(|| format!("{text:?} is not a known VMM; use cloud-hypervisor or qemu"))
-    }
-}
 
 /// The result of [`Vmm::probe`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Probe {
     /// Which VMM.
-    pub vmm: VmmKind,
+    pub vmm: VmmName,
     /// Path of the program.
     pub binary: PathBuf,
     /// The first line of its `--version`.
@@ -111,6 +73,33 @@ pub struct Probe {
     pub accel: Accel,
     /// The reason for that choice.
     pub accel_reason: String,
+    /// What it has.
+    pub features: Vec<Feature>,
+    /// What the confinement of its next VM would lack, and why.
+    pub gaps: Vec<String>,
+    /// What this version of it cannot do, and how to mend that.
+    pub outdated: Option<String>,
+}
+
+impl Probe {
+    fn new(
+        profile: &Profile,
+        binary: PathBuf,
+        version: String,
+        (accel, accel_reason): (Accel, String),
+        gaps: Vec<String>,
+    ) -> Self {
+        Probe {
+            vmm: profile.name(),
+            binary,
+            version,
+            accel,
+            accel_reason,
+            features: profile.features().to_vec(),
+            gaps,
+            outdated: None,
+        }
+    }
 }
 
 /// The result of [`Vmm::start`].
@@ -169,10 +158,17 @@ pub enum Phase {
     Ended(String),
 }
 
+const NO_HOT_PLUG: &str = "it has no hot plug of disks; stop the VM first";
+
 /// One virtual machine monitor. All calls block. Each can come from another process than the calls before it.
 pub trait Vmm: Send + Sync {
-    /// The kind of VMM.
-    fn kind(&self) -> VmmKind;
+    /// Which VMM it is, and what it has.
+    fn profile(&self) -> &Profile;
+
+    /// Its name.
+    fn name(&self) -> VmmName {
+        self.profile().name()
+    }
 
     /// Finds the VMM's program and asks for its version.
     ///
@@ -185,6 +181,15 @@ pub trait Vmm: Send + Sync {
     /// # Errors
     /// The program, KVM, a firmware, a file or a tap device is missing, or the VMM does not have a device of the VM.
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError>;
+
+    /// The same as [`Vmm::check`], before a running VM is stopped for this VMM. This may run programs.
+    ///
+    /// # Errors
+    /// The start would fail.
+    fn rehearse(&self, spec: &VmSpec) -> Result<(), VmmError> {
+        self.probe()?;
+        self.check(spec)
+    }
 
     /// Starts the VM. Returns when the guest runs.
     ///
@@ -219,99 +224,76 @@ pub trait Vmm: Send + Sync {
         Vec::new()
     }
 
+    /// Whether [`Vmm::lost_volumes`] may find one now or soon. This is quick.
+    fn may_lose_volumes(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Connects to the first serial port of a running VM. It serves one program at a time.
+    ///
+    /// # Errors
+    /// The VM is being started, or its serial port goes only to a file.
+    fn console(&self, _name: &str) -> Result<UnixStream, VmmError> {
+        Err(self.profile().unsupported("its serial port takes no input"))
+    }
+
+    /// What moves its guests, if it has [`Feature::Move`].
+    fn mover(&self) -> Option<&dyn Mover> {
+        None
+    }
+
     /// Stops the VM's virtual CPUs.
     ///
     /// # Errors
     /// The VM does not run under this VMM, or the VMM refuses.
-    fn pause(&self, name: &str) -> Result<(), VmmError>;
+    fn pause(&self, _name: &str) -> Result<(), VmmError> {
+        Err(Feature::Pause.missing_in(&self.name(), None))
+    }
 
     /// Lets the VM's virtual CPUs run again.
     ///
     /// # Errors
     /// The VM does not run under this VMM, or the VMM refuses.
-    fn resume(&self, name: &str) -> Result<(), VmmError>;
+    fn resume(&self, _name: &str) -> Result<(), VmmError> {
+        Err(Feature::Pause.missing_in(&self.name(), None))
+    }
 
     /// Adds a volume to the running VM, and to the specification kept in its runtime directory.
     ///
     /// # Errors
     /// The VM does not run under this VMM, the volume cannot be attached, or the VMM refuses.
-    fn add_volume(&self, name: &str, volume: &VolumeSpec) -> Result<(), VmmError>;
+    fn add_volume(&self, _name: &str, _volume: &VolumeSpec) -> Result<(), VmmError> {
+        Err(self.profile().unsupported(NO_HOT_PLUG))
+    }
 
     /// Removes a volume from the running VM as soon as the guest releases it, and from the specification kept in the VM's
     /// runtime directory.
     ///
     /// # Errors
     /// The VM does not run under this VMM or has no such volume, or the guest does not release the volume within `timeout`.
-    fn remove_volume(&self, name: &str, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError>;
+    fn remove_volume(&self, _name: &str, _volume: &str, _timeout: Timeout<'_>) -> Result<(), VmmError> {
+        Err(self.profile().unsupported(NO_HOT_PLUG))
+    }
 }
 
-/// The first VMM that is installed and can run the VM, and a notice if an installed one was passed over. If none can, the last
-/// that is installed: its start fails with the reason.
-///
-/// `needs_bios` tells whether a disk boots only by a BIOS, which only QEMU has. It is asked only if that decides.
-pub fn choose(
-    root: &RuntimeRoot,
-    spec: &VmSpec,
-    needs_bios: impl Fn(&VolumeSpec) -> bool,
-) -> Option<(Box<dyn Vmm>, Option<String>)> {
-    let boot = &spec.boot;
-    let leaves_firmware_open = boot.kernel.is_none() && boot.firmware.is_none() && !boot.uefi;
-    let mut kinds = VmmKind::ALL;
-    if spec.boot.variables.is_some() || spec.agent || spec.generation_id {
-        // Only QEMU has these.
-        kinds.sort_by_key(|kind| *kind != VmmKind::Qemu);
-    }
-    let adapters = kinds.into_iter().map(|kind| kind.adapter(root.clone()));
-    let (mut last, mut reason) = (None, None);
-    for vmm in adapters.filter(|vmm| vmm.probe().is_ok()) {
-        let checked = vmm.check(spec).and_then(|()| match spec.volumes.first() {
-            Some(disk)
-                if vmm.kind() == VmmKind::CloudHypervisor && leaves_firmware_open && needs_bios(disk) =>
-            {
-                Err(VmmError::Unsupported {
-                    kind: vmm.kind(),
-                    problem: format!("it has no BIOS, and volume {} has no EFI partition", disk.name),
-                })
-            }
-            _ => Ok(()),
-        });
-        match checked {
-            Ok(()) => {
-                let notice = reason.map(|reason| format!("{} is used, because {reason}", vmm.kind()));
-                return Some((vmm, notice));
-            }
-            Err(error) => (last, reason) = (Some((vmm, None)), Some(error)),
-        }
-    }
-    last
-}
-
-/// The adapter of the VMM that runs the VM `name`. `None` if the VM does not run.
+/// Connects to the first serial port of a running VM. See [`Vmm::console`].
 ///
 /// # Errors
-/// The runtime directory is damaged.
-pub fn find(root: &RuntimeRoot, name: &str) -> Result<Option<Box<dyn Vmm>>, VmmError> {
-    Ok(root.running(name)?.map(|state| state.vmm.adapter(root.clone())))
-}
-
-/// Connects to the first serial port of a running VM. It serves one program at a time.
-///
-/// # Errors
-/// The VM does not run or is being started, or it has a `serial_log` under Cloud Hypervisor.
+/// The VM does not run, or has no console.
 pub fn console(root: &RuntimeRoot, name: &str) -> Result<UnixStream, VmmError> {
-    let dir = root.vm(name);
-    let socket = dir.serial_socket();
-    // Earlier versions have given Cloud Hypervisor a socket, too.
-    if !socket.exists() && dir.require(VmmKind::CloudHypervisor).is_ok() {
-        return cloud_hypervisor::console(&dir);
-    }
-    // A VMM that accepts nothing must not hold up the consoles of others.
-    backend::connect(&socket, std::time::Duration::from_secs(1))
-        .and_then(|stream| stream.set_write_timeout(None).map(|()| stream))
-        .map_err(VmmError::io("connecting to the serial port", socket))
+    let state = root.vm(name).require_running()?;
+    state.vmm.adapter(root.clone()).console(name)
 }
 
-/// Moves a VM to the other VMM: shuts it down under `from`, and starts it with the same volumes under `to`. If the start fails,
+/// Entry point for fuzzing the files of VMs and VMMs. No input may cause a panic.
+pub fn fuzz_spec(data: &[u8]) {
+    if let Ok(text) = std::str::from_utf8(data) {
+        spec::fuzz(text);
+        profile::fuzz(text);
+    }
+}
+
+/// Moves a VM to another VMM: shuts it down under `from`, and starts it with the same volumes under `to`. If the start fails,
 /// the VM is left stopped and its volumes are intact, so that it can be started again under either.
 ///
 /// # Errors
@@ -323,8 +305,7 @@ pub fn swap(
     timeout: Duration,
 ) -> Result<(Stopped, Started), VmmError> {
     spec.check()?;
-    to.probe()?;
-    to.check(spec)?;
+    to.rehearse(spec)?;
     let stopped = from.stop(&spec.name, timeout.into())?;
     Ok((stopped, to.start(spec)?))
 }

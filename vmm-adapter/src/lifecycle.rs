@@ -10,11 +10,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::jail::Jail;
+use crate::jail::{Jail, Needs};
 use crate::process::{POLL, Process, spawn_detached};
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{VmSpec, VolumeSpec};
-use crate::{Accel, Phase, Stopped, Timeout, VmStatus, VmmError, VmmKind, backend, logs, uefi};
+use crate::{Accel, Phase, Profile, Stopped, Timeout, VmStatus, VmmError, VmmName, backend, logs};
 
 /// How long a killed process may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,7 +22,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The parameters of a start. The specification has been checked.
 pub(crate) struct Launch<'a> {
     pub(crate) dir: &'a VmDir,
-    pub(crate) kind: VmmKind,
+    pub(crate) profile: &'a Profile,
     pub(crate) spec: &'a VmSpec,
     pub(crate) accel: Accel,
     /// The disk for cloud-init of a guest that has been running.
@@ -31,11 +31,13 @@ pub(crate) struct Launch<'a> {
 
 impl Launch<'_> {
     /// Runs `command` as the VM's process, with the `arguments` for its jail, and calls `bring_up` to [seal](crate::jail::seal) that
-    /// and make the guest run. Kills the process if that fails.
+    /// and make the guest run. Kills the process if that fails. `needs` writes the files that only this VMM needs, and says what its
+    /// jail must allow.
     pub(crate) fn run(
         &self,
         mut command: Command,
-        arguments: impl FnOnce(&Jail) -> Vec<String>,
+        needs: impl FnOnce() -> Result<Needs, VmmError>,
+        arguments: impl FnOnce(&Jail) -> Result<Vec<String>, VmmError>,
         bring_up: impl FnOnce(&Process, &Jail) -> Result<(), VmmError>,
     ) -> Result<Process, VmmError> {
         self.dir.create()?;
@@ -43,11 +45,11 @@ impl Launch<'_> {
         self.dir.create_lock()?;
         let _lock = self.dir.lock()?;
         self.dir.require_stopped()?;
-        check_files(self.kind, self.spec)?;
+        check_files(self.profile, self.spec)?;
         let mut networks = self.spec.networks.iter();
-        networks.try_for_each(|network| check_tap(self.kind, &network.tap))?;
+        networks.try_for_each(|network| check_tap(&network.tap))?;
         self.spec.volumes.iter().try_for_each(backend::check)?;
-        self.dir.clear(self.kind)?;
+        self.dir.clear(&self.profile.name())?;
         self.dir.write_spec(self.spec)?;
         self.write_files()?;
         logs::bound(self.dir, self.spec);
@@ -56,7 +58,7 @@ impl Launch<'_> {
         let log_begin = log.metadata().map_or(0, |meta| meta.len());
         self.dir.set_log_mark(log_begin);
         let program = Path::new(command.get_program()).to_path_buf();
-        let mut jail = Jail::build(self.dir, self.kind, self.spec, self.accel, &program)?;
+        let mut jail = Jail::build(self.dir, self.profile, needs()?, self.spec, self.accel, &program)?;
         jail.tpm = self
             .spec
             .boot
@@ -64,30 +66,29 @@ impl Launch<'_> {
             .as_ref()
             .map(|_| crate::tpm::start(self.dir, &log))
             .transpose()?;
-        command.args(arguments(&jail));
-        let entrance = jail.entrance(&mut command, self.dir, self.kind);
+        command.args(arguments(&jail)?);
+        command.args(self.profile.file().iter().flat_map(|file| &file.arguments));
+        let entrance = jail.entrance(&mut command, self.dir);
         let state = self
             .dir
-            .create_state(self.kind, self.accel, jail.confinement.clone())?;
+            .create_state(self.profile, self.accel, jail.confinement.clone())?;
         let process = spawn_detached(&mut command, &log, state, Some(Box::new(entrance)))
             .map_err(VmmError::io("starting the VMM", program))?;
         // `command` holds the tap devices open.
         drop(command);
         match bring_up(&process, &jail) {
             Ok(()) => {
-                if self.kind == VmmKind::Qemu {
-                    jail.lower_file_limit(&process);
-                }
+                jail.lower_file_limit(&process);
                 Ok(process)
             }
             Err(error) => {
                 let died = !process.is_alive();
                 let killed = kill_and_wait(&self.spec.name, &process);
                 crate::tpm::end(self.dir);
-                // Cloud Hypervisor is killed after a failed copy, whose error says more.
-                if died && !(self.kind == VmmKind::CloudHypervisor && matches!(error, VmmError::Move(_))) {
+                // After a kill by the adapter, its error says more than the log.
+                if died && !self.dir.was_killed(&process) {
                     return Err(VmmError::StartFailed {
-                        kind: self.kind,
+                        kind: self.profile.name(),
                         log: self.dir.log(),
                         tail: self.dir.log_tail(log_begin),
                     });
@@ -98,9 +99,9 @@ impl Launch<'_> {
         }
     }
 
-    /// Writes the files that the guest needs to boot: the built-in kernel, the disk for cloud-init, and QEMU's UEFI variables.
+    /// Writes the files that the guest needs to boot: the built-in kernel, and the disk for cloud-init.
     fn write_files(&self) -> Result<(), VmmError> {
-        let (seed, variables) = (self.dir.seed(), self.dir.uefi_variables());
+        let seed = self.dir.seed();
         if let Some(kernel) = self
             .dir
             .kernel(self.spec)
@@ -115,60 +116,37 @@ impl Launch<'_> {
             let written = disk.and_then(|disk| write_private(&seed, &disk));
             written.map_err(VmmError::io("writing the disk for cloud-init", seed))?;
         }
-        if self.spec.boot.uefi && self.kind == VmmKind::Qemu {
-            let template = uefi::find(self.spec.boot.secure)?.variables;
-            let copy = || {
-                let new = std::fs::read(template)?;
-                // A firmware cannot use the UEFI variables of an earlier firmware of another size.
-                let fit = std::fs::metadata(&variables).is_ok_and(|old| old.len() == new.len() as u64);
-                if fit {
-                    Ok(())
-                } else if self.spec.boot.variables.is_some() && variables.exists() {
-                    Err(std::io::Error::other(
-                        "the VM has those of a firmware of another size; install the same ovmf on all nodes",
-                    ))
-                } else {
-                    write_private(&variables, &new)
-                }
-            };
-            copy().map_err(VmmError::io("creating the UEFI variables", &variables))?;
-        }
         Ok(())
     }
 }
 
 /// Checks what the operator provides on this machine: the files and tap devices that the specification names.
-pub(crate) fn check_machine(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
-    check_files(kind, spec)?;
+pub(crate) fn check_machine(profile: &Profile, spec: &VmSpec) -> Result<(), VmmError> {
+    check_files(profile, spec)?;
     if let Some(dir) = spec.serial_log.as_deref().and_then(Path::parent) {
         std::fs::metadata(dir).map_err(VmmError::io("finding the directory of serial_log", dir))?;
     }
     let mut taps = spec.networks.iter().filter(|nic| nic.network.is_none());
-    taps.try_for_each(|nic| check_tap(kind, &nic.tap))
+    taps.try_for_each(|nic| check_tap(&nic.tap))
 }
 
 /// Checks that a tap device exists. QEMU would create a missing one, which would not be connected to any network.
-fn check_tap(kind: VmmKind, tap: &str) -> Result<(), VmmError> {
+fn check_tap(tap: &str) -> Result<(), VmmError> {
     // Unlike /sys, a socket always belongs to the network namespace of this process.
     let socket = UnixDatagram::unbound().map_err(VmmError::io("looking for the tap device", tap))?;
     let found = rustix::net::netdevice::name_to_index(socket, tap);
-    found.map(drop).map_err(|_| VmmError::Unsupported {
-        kind,
-        problem: format!("there is no tap device {tap}; create and connect it, or correct networks.tap"),
-    })
+    let problem = format!("there is no tap device {tap}; create and connect it, or correct networks.tap");
+    found.map(drop).map_err(|_| VmmError::Machine(problem))
 }
 
-fn check_files(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
+fn check_files(profile: &Profile, spec: &VmSpec) -> Result<(), VmmError> {
     let boot = &spec.boot;
-    let firmware = boot.firmware.as_ref().and_then(|firmware| match kind {
-        VmmKind::CloudHypervisor => firmware.cloud_hypervisor.as_ref(),
-        VmmKind::Qemu => firmware.qemu.as_ref(),
-    });
+    let firmware = boot.firmware_for(profile.kind());
     if boot.firmware.is_some() && firmware.is_none() {
-        return Err(VmmError::Unsupported {
-            kind,
-            problem: format!("boot.firmware has no image for it; give `{kind}`"),
-        });
+        let advice = profile
+            .kind()
+            .map_or("remove it".into(), |kind| format!("give `{kind}`"));
+        return Err(profile.unsupported(format!("boot.firmware has no image for it; {advice}")));
     }
     let kernel = boot.kernel.as_ref().filter(|_| !boot.is_built_in());
     for path in [kernel, boot.initramfs.as_ref(), firmware].into_iter().flatten() {
@@ -178,7 +156,7 @@ fn check_files(kind: VmmKind, spec: &VmSpec) -> Result<(), VmmError> {
 }
 
 /// Writes a file atomically. Only this user can read it.
-fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let new = path.with_extension("new");
     let mut options = std::fs::File::options();
     let file = options
@@ -197,7 +175,7 @@ fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 /// timeout is cancelled, or if the guest could not be asked because one of its volumes is not served.
 pub(crate) fn stop(
     root: &RuntimeRoot,
-    kind: VmmKind,
+    vmm: &VmmName,
     name: &str,
     timeout: Timeout<'_>,
     ask: impl FnOnce(&VmDir) -> Result<(), VmmError>,
@@ -207,7 +185,7 @@ pub(crate) fn stop(
         Err(VmmError::NotRunning { .. }) => return Ok(Stopped::WasNotRunning),
         other => other?,
     };
-    let Some(process) = running_process(&dir, kind)? else {
+    let Some(process) = running_process(&dir, vmm)? else {
         return Ok(Stopped::WasNotRunning);
     };
     match ask(&dir) {
@@ -223,17 +201,16 @@ pub(crate) fn stop(
     if timeout.is_cancelled() {
         return Err(VmmError::Cancelled);
     }
-    kill(root, kind, name)
+    kill(root, vmm, name)
 }
 
 /// Kills the VM. This takes no lock, because it must work while another command is waiting for the VM.
-pub(crate) fn kill(root: &RuntimeRoot, kind: VmmKind, name: &str) -> Result<Stopped, VmmError> {
+pub(crate) fn kill(root: &RuntimeRoot, vmm: &VmmName, name: &str) -> Result<Stopped, VmmError> {
     let dir = root.vm(name);
-    let Some(process) = running_process(&dir, kind)? else {
+    let Some(process) = running_process(&dir, vmm)? else {
         return Ok(Stopped::WasNotRunning);
     };
-    // The file is only for a later message, so a full disk must not prevent the kill.
-    std::fs::write(dir.killed(), format!("{}@{}", process.pid, process.start_ticks)).ok();
+    dir.note_kill(&process);
     kill_and_wait(name, &process)?;
     Ok(Stopped::Killed)
 }
@@ -289,7 +266,7 @@ pub(crate) fn wait_for_release(
 /// The status of the VM. If its VMM runs, `phase` asks the VMM.
 pub(crate) fn status(
     root: &RuntimeRoot,
-    kind: VmmKind,
+    vmm: &VmmName,
     name: &str,
     phase: impl FnOnce(&VmDir) -> Result<Phase, VmmError>,
 ) -> Result<VmStatus, VmmError> {
@@ -304,7 +281,7 @@ pub(crate) fn status(
     let Some(state) = dir.running()? else {
         return Ok(stopped);
     };
-    dir.require(kind)?;
+    dir.require(vmm)?;
     match phase(&dir) {
         Ok(phase) => Ok(VmStatus {
             phase,
@@ -319,8 +296,8 @@ pub(crate) fn status(
     }
 }
 
-fn running_process(dir: &VmDir, kind: VmmKind) -> Result<Option<Process>, VmmError> {
-    match dir.require(kind) {
+fn running_process(dir: &VmDir, vmm: &VmmName) -> Result<Option<Process>, VmmError> {
+    match dir.require(vmm) {
         Ok(state) => Ok(Some(state.process)),
         Err(VmmError::NotRunning { .. }) => Ok(None),
         Err(error) => Err(error),
@@ -344,6 +321,10 @@ fn kill_and_wait(name: &str, process: &Process) -> Result<(), VmmError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::VmmKind;
+
+    const VMM: VmmName = VmmKind::Qemu.name();
+    const PROFILE: Profile = Profile::BuiltIn(VmmKind::Qemu);
 
     fn launch(
         dir: &Path,
@@ -359,13 +340,19 @@ mod tests {
         );
         let launch = Launch {
             dir: &RuntimeRoot::new(dir).vm("a"),
-            kind: VmmKind::Qemu,
+            profile: &PROFILE,
             spec: &VmSpec::parse(&spec).unwrap(),
             accel: Accel::Tcg,
             seed: None,
         };
-        let arguments = |_: &Jail| command[1..].iter().map(|word| word.to_string()).collect();
-        launch.run(Command::new(command[0]), arguments, |process, _| {
+        let arguments = |_: &Jail| Ok(command[1..].iter().map(|word| word.to_string()).collect());
+        let needs = || {
+            Ok(Needs {
+                opens_taps: false,
+                ..Needs::default()
+            })
+        };
+        launch.run(Command::new(command[0]), needs, arguments, |process, _| {
             bring_up(process)
         })
     }
@@ -403,7 +390,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = RuntimeRoot::new(dir.path());
         let process = launch(dir.path(), "", &["sleep", "60"], |_| Ok(())).unwrap();
-        let stop = |error| stop(&root, VmmKind::Qemu, "a", Duration::ZERO.into(), |_| Err(error));
+        let stop = |error| stop(&root, &VMM, "a", Duration::ZERO.into(), |_| Err(error));
         let (volume, problem) = ("v".into(), "nothing serves it".into());
         assert!(matches!(
             stop(VmmError::Volume { volume, problem }),
@@ -424,10 +411,8 @@ mod tests {
         let root = RuntimeRoot::new(dir.path());
         let vm = root.vm("a");
         vm.create().unwrap();
-        let state = vm
-            .create_state(VmmKind::Qemu, Accel::Tcg, Default::default())
-            .unwrap();
-        let killed = || kill(&root, VmmKind::Qemu, "a").unwrap();
+        let state = vm.create_state(&PROFILE, Accel::Tcg, Default::default()).unwrap();
+        let killed = || kill(&root, &VMM, "a").unwrap();
         assert_eq!(killed(), Stopped::WasNotRunning);
         let process = spawn_detached(
             Command::new("sleep").arg("60"),

@@ -75,9 +75,4 @@ impl RuntimeRoot {
     pub fn log_bytes(&self, name: &str) -> u64 {
         self.vm(name).log().metadata().map_or(0, |meta| meta.len())
     }
-
-    /// Whether the log of Cloud Hypervisor may tell of a volume that is lost, or will be.
-    pub fn has_suspicious_log(&self, name: &str) -> bool {
-        self.vm(name).log_mark() < self.log_bytes(name)
-    }
 }

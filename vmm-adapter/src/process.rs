@@ -57,6 +57,15 @@ impl Process {
 
     /// Sends SIGKILL. A process that has already ended is not an error.
     pub(crate) fn kill(&self) -> io::Result<()> {
+        self.signal(Signal::KILL)
+    }
+
+    /// The same for SIGTERM.
+    pub(crate) fn terminate(&self) -> io::Result<()> {
+        self.signal(Signal::TERM)
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
             return Ok(());
         };
@@ -67,7 +76,7 @@ impl Process {
         if !self.try_is_alive()? {
             return Ok(());
         }
-        match pidfd_send_signal(&fd, Signal::KILL) {
+        match pidfd_send_signal(&fd, signal) {
             Err(Errno::SRCH) => Ok(()),
             other => Ok(other?),
         }

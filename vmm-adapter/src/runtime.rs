@@ -4,7 +4,7 @@
 //! <root>/<name>/lock        held (flock) by a command that changes the VM
 //! <root>/<name>/vm.toml     the specification, kept up to date when volumes are added and removed
 //! <root>/<name>/machine     its table `machine`, which earlier versions would refuse in vm.toml
-//! <root>/<name>/state       which VMM, and the boot of the machine; then the VMM's process, as that process wrote it
+//! <root>/<name>/state       which VMM, with a copy of its file, and the boot of the machine; then the VMM's process, as that process wrote it
 //! <root>/<name>/api.sock    the VMM's API
 //! <root>/<name>/vmm.log     the output of the VMM, appended
 //! <root>/<name>/vmm.mark    how many bytes of that are known to report no lost volume
@@ -23,6 +23,7 @@
 //! <root>/<name>/mem.sock    where the VMM sends or gets the guest in a move
 //! <root>/<name>/NAME.vol    a hard link to the socket of a volume, for a VMM with its own user
 //! <root>/<name>/NAME.copy   a kernel, initramfs or firmware that the VMM could not read where it is
+//! <root>/<name>/vmm.conf    what the translator of the VMM has written for it
 //! <root>/<name>/killed      the last process of the VM that was killed
 //! ```
 //!
@@ -46,8 +47,9 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 
 use crate::process::{Process, parse_stat};
+use crate::profile::{VMM_DIR, VMM_DIR_ENV, VmmFile};
 use crate::spec::{Machine, VmSpec, VolumeSpec, check_socket};
-use crate::{Accel, VmmError, VmmKind};
+use crate::{Accel, Profile, VmmError, VmmName};
 
 /// Environment variable that sets the root of the runtime directories.
 pub const RUNTIME_ENV: &str = "UNIBODY_RUNTIME_DIR";
@@ -64,13 +66,15 @@ pub struct RuntimeRoot {
     /// Shared by all clones.
     gives_users: Arc<AtomicBool>,
     cores: Option<CpuSet>,
+    /// The directory with the files that define VMMs.
+    vmm_dir: PathBuf,
 }
 
 /// The process of a running VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmState {
-    /// The VMM that runs the VM.
-    pub vmm: VmmKind,
+    /// The VMM that runs the VM, as it was defined at the start.
+    pub vmm: Profile,
     /// How guest instructions are executed.
     pub accel: Accel,
     /// The VMM's process.
@@ -101,7 +105,9 @@ impl Default for Confinement {
 /// The first line of the file `state`.
 #[derive(Serialize, Deserialize)]
 struct StateHeader {
-    vmm: VmmKind,
+    vmm: VmmName,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    file: Option<VmmFile>,
     accel: Accel,
     /// The id of the machine's boot. After a reboot, the ids and start times of processes repeat.
     boot: String,
@@ -132,7 +138,24 @@ impl RuntimeRoot {
             path: path.into(),
             gives_users: Arc::default(),
             cores: None,
+            vmm_dir: std::env::var_os(VMM_DIR_ENV)
+                .filter(|value| !value.is_empty())
+                .map_or(VMM_DIR.into(), PathBuf::from),
         }
+    }
+
+    /// The same root, with the VMMs that the files in another directory define.
+    #[cfg(test)]
+    pub(crate) fn with_vmm_dir(self, vmm_dir: PathBuf) -> Self {
+        RuntimeRoot { vmm_dir, ..self }
+    }
+
+    pub(crate) fn vmm_dir(&self) -> &Path {
+        &self.vmm_dir
+    }
+
+    pub(crate) fn gives_users(&self) -> bool {
+        self.gives_users.load(Ordering::Relaxed)
     }
 
     /// The same root, whose VMMs stay off these cores, unless the calling thread may use no others.
@@ -274,7 +297,7 @@ impl RuntimeRoot {
         VmDir {
             name: name.to_owned(),
             path: self.path.join(name),
-            may_have_user: self.gives_users.load(Ordering::Relaxed),
+            may_have_user: self.gives_users(),
             cores: self.cores,
         }
     }
@@ -287,7 +310,7 @@ impl VmState {
         let header: StateHeader = serde_json::from_str(header).ok()?;
         let (_, process) = parse_stat(stat)?;
         (header.boot == boot).then_some(VmState {
-            vmm: header.vmm,
+            vmm: Profile::of(header.vmm, header.file)?,
             accel: header.accel,
             confinement: header.confinement,
             process,
@@ -397,8 +420,18 @@ impl VmDir {
         self.path.join("mem.sock")
     }
 
-    pub(crate) fn killed(&self) -> PathBuf {
+    fn killed(&self) -> PathBuf {
         self.path.join("killed")
+    }
+
+    /// Records that a process is about to be killed. That is only for a later message, so a full disk does not prevent the kill.
+    pub(crate) fn note_kill(&self, process: &Process) {
+        fs::write(self.killed(), format!("{}@{}", process.pid, process.start_ticks)).ok();
+    }
+
+    pub(crate) fn was_killed(&self, process: &Process) -> bool {
+        fs::read_to_string(self.killed())
+            .is_ok_and(|text| text == format!("{}@{}", process.pid, process.start_ticks))
     }
 
     pub(crate) fn built_in_kernel(&self) -> PathBuf {
@@ -411,6 +444,10 @@ impl VmDir {
             true => Some(self.built_in_kernel()),
             false => spec.boot.kernel.clone(),
         }
+    }
+
+    pub(crate) fn configuration(&self) -> PathBuf {
+        self.path.join("vmm.conf")
     }
 
     pub(crate) fn seed(&self) -> PathBuf {
@@ -479,16 +516,21 @@ impl VmDir {
         Ok(state.filter(|state| state.process.is_alive()))
     }
 
-    /// The VM's state. Fails if the VM does not run, or runs under another VMM.
-    pub(crate) fn require(&self, kind: VmmKind) -> Result<VmState, VmmError> {
-        let state = self.running()?.ok_or_else(|| VmmError::NotRunning {
+    /// The VM's state. Fails if the VM does not run.
+    pub(crate) fn require_running(&self) -> Result<VmState, VmmError> {
+        self.running()?.ok_or_else(|| VmmError::NotRunning {
             name: self.name.clone(),
-        })?;
-        if state.vmm != kind {
+        })
+    }
+
+    /// The VM's state. Fails if the VM does not run, or runs under another VMM.
+    pub(crate) fn require(&self, vmm: &VmmName) -> Result<VmState, VmmError> {
+        let state = self.require_running()?;
+        if state.vmm.name() != *vmm {
             return Err(VmmError::OtherVmm {
                 name: self.name.clone(),
-                running: state.vmm,
-                asked: kind,
+                running: state.vmm.name(),
+                asked: vmm.clone(),
             });
         }
         Ok(state)
@@ -501,7 +543,7 @@ impl VmDir {
         };
         Err(VmmError::AlreadyRunning {
             name: self.name.clone(),
-            kind: state.vmm,
+            kind: state.vmm.name(),
             pid: state.process.pid,
         })
     }
@@ -509,7 +551,7 @@ impl VmDir {
     /// Writes the header of the state file of a VM that is being started. The VMM's process appends itself to the file.
     pub(crate) fn create_state(
         &self,
-        vmm: VmmKind,
+        vmm: &Profile,
         accel: Accel,
         confinement: Confinement,
     ) -> Result<File, VmmError> {
@@ -519,7 +561,8 @@ impl VmDir {
             serde_json::to_writer(
                 &file,
                 &StateHeader {
-                    vmm,
+                    vmm: vmm.name(),
+                    file: vmm.file().cloned(),
                     accel,
                     boot,
                     confinement,
@@ -547,10 +590,10 @@ impl VmDir {
     /// could remove the state of a VM that is being started.
     ///
     /// `next` is the VMM that is about to start. If the last one was another, the VM is being swapped and keeps its serial log.
-    pub(crate) fn clear(&self, next: VmmKind) -> Result<(), VmmError> {
+    pub(crate) fn clear(&self, next: &VmmName) -> Result<(), VmmError> {
         let state = fs::read_to_string(self.state_path()).unwrap_or_default();
         let last = serde_json::from_str::<StateHeader>(state.lines().next().unwrap_or_default());
-        let is_swap = last.is_ok_and(|last| last.vmm != next);
+        let is_swap = last.is_ok_and(|last| last.vmm != *next);
         let files = [
             self.state_path(),
             self.api_socket(),
@@ -558,6 +601,7 @@ impl VmDir {
             self.vnc_socket(),
             self.agent_socket(),
             self.media(),
+            self.configuration(),
         ];
         let all = fs::read_dir(&self.path)
             .into_iter()

@@ -20,7 +20,7 @@ mod volume;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub use boot::{Boot, Firmware};
+pub use boot::Boot;
 pub use first_boot::{CloudInit, USER, USER_DATA_MAX};
 pub(crate) use machine::Layout;
 pub use machine::{Machine, Slot};
@@ -29,7 +29,7 @@ pub use network::{NETWORKS_MAX, NetworkSpec, NicModel, PUBLISH_MAX, Publish};
 use serde::{Deserialize, Serialize};
 pub use volume::{Bus, VolumeSpec};
 
-use crate::VmmKind;
+use crate::VmmName;
 use crate::lines::{line_of, stray_array};
 
 /// Most virtual CPUs of a VM.
@@ -146,7 +146,7 @@ pub struct VmSpec {
     /// The VMM to start the VM under, unless the command names another. The caller chooses the adapter by it. The adapters
     /// ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vmm: Option<VmmKind>,
+    pub vmm: Option<VmmName>,
     /// File to which the output of the guest's first serial port is appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -329,12 +329,7 @@ impl VmSpec {
 
     /// Makes relative paths absolute. They start at `base`.
     pub fn resolve_paths(&mut self, base: &Path) {
-        let firmware = self
-            .boot
-            .firmware
-            .iter_mut()
-            .flat_map(|f| [&mut f.cloud_hypervisor, &mut f.qemu])
-            .flatten();
+        let firmware = self.boot.firmware.iter_mut().flat_map(crate::Firmware::paths_mut);
         let boot = [
             &mut self.boot.kernel,
             &mut self.boot.initramfs,
@@ -475,21 +470,6 @@ impl VmSpec {
         self.volumes.iter().filter(|volume| volume.bus == Bus::Sata)
     }
 
-    /// The first key in use for hardware that only QEMU emulates.
-    pub fn emulated_key(&self) -> Option<&'static str> {
-        let keys = [
-            ("volumes.bus", self.sata_disks().next().is_some()),
-            (
-                "networks.model",
-                self.networks.iter().any(|nic| nic.model != NicModel::Virtio),
-            ),
-            ("boot.secure", self.boot.secure),
-            ("boot.tpm", self.boot.tpm.is_some()),
-            ("boot.order", !self.boot.order.is_empty()),
-        ];
-        keys.into_iter().find_map(|(key, is_used)| is_used.then_some(key))
-    }
-
     /// The processor model, unless the guest sees the machine's own. Under KVM `max` means that, too.
     pub fn cpu_model(&self) -> Option<&str> {
         self.cpu
@@ -590,12 +570,8 @@ pub(crate) fn check_socket(field: &str, path: &Path) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// Entry point for fuzzing. No input may cause a panic, and a valid specification must be the same after it was written and
-/// read again.
-pub fn fuzz_spec(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else {
-        return;
-    };
+/// A valid specification must be the same after it was written and read again.
+pub(crate) fn fuzz(text: &str) {
     // Only checked for panics: this accepts only specifications without sockets.
     VmSpec::parse_unplaced(text).ok();
     if let Ok(spec) = VmSpec::parse(text) {

@@ -17,10 +17,9 @@ use crate::binary::Binary;
 use crate::jail::companion;
 use crate::process::{Process, parse_stat, spawn_detached};
 use crate::runtime::{VmDir, boot};
-use crate::{RuntimeRoot, VmmError, VmmKind};
+use crate::{RuntimeRoot, VmmError};
 
 const BINARY: Binary = Binary {
-    kind: VmmKind::Qemu,
     variable: "UNIBODY_SWTPM",
     name: "swtpm",
 };
@@ -29,10 +28,8 @@ const STATE: &str = "tpm2-00.permall";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn program() -> Result<PathBuf, VmmError> {
-    BINARY.find().map_err(|_| VmmError::Unsupported {
-        kind: VmmKind::Qemu,
-        problem: "its TPM needs the program swtpm; on Debian, `apt install swtpm`".into(),
-    })
+    let problem = "its TPM needs the program swtpm; on Debian, `apt install swtpm`";
+    BINARY.find().map_err(|_| VmmError::Machine(problem.into()))
 }
 
 fn process_file(dir: &VmDir) -> PathBuf {

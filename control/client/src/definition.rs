@@ -8,28 +8,38 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use unibody_state::{
     FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS,
-    Filter, VmLabels, VmRules,
+    FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
 };
 use unibody_vmm_adapter::guest::BUILT_IN;
-use unibody_vmm_adapter::spec::{Boot, Firmware, Machine, NetworkSpec};
-use unibody_vmm_adapter::{VmSpec, VmmKind, VolumeSpec};
+use unibody_vmm_adapter::spec::{Boot, Machine, NetworkSpec};
+use unibody_vmm_adapter::{Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
 
 use crate::vm_control::{NicLink, NicNeed, VmChange, VmNeeds};
 use crate::{Target, text};
+
+/// The hardware that [`FORMAT_WITH_GUESTS`] has added. A definition with it is refused for a built-in VMM that lacks it. Other
+/// features are checked only at the start, since stored definitions may lack them.
+const IMPORTED_HARDWARE: [Feature; 5] = [
+    Feature::Sata,
+    Feature::OtherNic,
+    Feature::SecureBoot,
+    Feature::Tpm,
+    Feature::BootOrder,
+];
 
 /// The definition of a VM.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "Kept", into = "Kept")]
 pub struct Definition {
     /// The VMM that it chooses, if any.
-    pub vmm: Option<VmmKind>,
+    pub vmm: Option<VmmName>,
     /// All other keys.
     pub spec: VmSpec,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Kept {
-    vmm: Option<VmmKind>,
+    vmm: Option<VmmName>,
     spec: VmSpec,
     #[serde(default, skip_serializing_if = "Machine::is_default")]
     machine: Machine,
@@ -53,6 +63,16 @@ impl Definition {
     /// Reads the JSON that the control state keeps.
     pub fn parse(json: &str) -> Result<Self, String> {
         serde_json::from_str(json).map_err(|error| format!("the VM's definition can not be read: {error}"))
+    }
+
+    /// The VMM, if it is one that a file defines.
+    fn defined_vmm(&self) -> Option<&VmmName> {
+        self.vmm.as_ref().filter(|name| name.built_in().is_none())
+    }
+
+    /// The VMM, if it lacks a feature on every node.
+    fn vmm_without(&self, feature: Feature) -> Option<VmmName> {
+        self.vmm.clone().filter(|name| name.is_known_to_lack(feature))
     }
 
     /// The values that reach a node's files, devices or ports. All fields are named, so that a new one does not compile until
@@ -99,22 +119,19 @@ impl Definition {
             tpm: _,
             order: _,
         } = boot;
-        let Firmware {
-            cloud_hypervisor,
-            qemu,
-        } = firmware.clone().unwrap_or_default();
         let kernel = kernel.clone().filter(|path| path.as_os_str() != BUILT_IN);
         let files = [
             ("serial_log", serial_log),
             ("kernel", &kernel),
             ("initramfs", initramfs),
-            ("firmware", &cloud_hypervisor),
-            ("firmware", &qemu),
         ];
         let mut all: Vec<_> = files
             .iter()
             .filter_map(|(key, path)| Some(format!("{key} = {:?}", path.as_ref()?)))
             .collect();
+        let images = firmware.iter().flat_map(Firmware::images);
+        all.extend(images.map(|(_, path)| format!("firmware = {path:?}")));
+        all.extend(self.defined_vmm().map(|name| format!("vmm = \"{name}\"")));
         all.extend(
             publish
                 .iter()
@@ -144,6 +161,8 @@ impl Definition {
 
     /// Applies a change. Returns the same as [`Definition::to_json`].
     pub fn amend(mut self, change: &VmChange) -> Result<(VmNeeds, String), String> {
+        let without_drive = self.vmm_without(Feature::Cdrom);
+        let keeps_variables = self.vmm_without(Feature::Variables).is_none();
         let (before, spec) = (self.spec.clone(), &mut self.spec);
         match change {
             VmChange::Vmm(name) => self.vmm = Some(name.parse()?),
@@ -166,21 +185,18 @@ impl Definition {
                 spec.volumes.retain(|volume| volume.name != *name);
                 spec.cdroms.retain(|cdrom| cdrom != name);
             }
-            VmChange::Insert(..) if self.vmm == Some(VmmKind::CloudHypervisor) => {
-                return Err(format!(
-                    "Cloud Hypervisor has no CD-ROM drive: first run `unibody vm swap {} --to qemu`",
-                    spec.name
-                ));
-            }
             VmChange::Insert(volume, keeps_all) => {
+                if let Some(vmm) = without_drive {
+                    return Err(format!(
+                        "{vmm} has no CD-ROM drive: first run `unibody vm swap {} --to {}`",
+                        spec.name,
+                        VmmKind::with(Feature::Cdrom)
+                    ));
+                }
                 spec.cdroms.pop_if(|_| !keeps_all);
                 spec.cdroms.push(volume.clone());
             }
-            VmChange::Rename(_)
-                if spec.boot.uefi
-                    && spec.boot.variables.is_none()
-                    && self.vmm != Some(VmmKind::CloudHypervisor) =>
-            {
+            VmChange::Rename(_) if spec.boot.uefi && spec.boot.variables.is_none() && keeps_variables => {
                 return Err(format!(
                     "VM {0} would lose its UEFI variables, which its node keeps under its name: name a new volume of 4M in `boot.variables` with `unibody vm edit {0}`, and start it once",
                     spec.name
@@ -224,21 +240,29 @@ impl Definition {
             stays: !spec.balance,
         };
         let is_filtered = |nic: &NetworkSpec| !nic.addresses.is_empty() || nic.allow.is_some();
-        if let Some(key) = spec
-            .emulated_key()
-            .filter(|_| self.vmm == Some(VmmKind::CloudHypervisor))
-        {
-            return Err(format!(
-                "`{key}` needs QEMU: remove it, or do not choose Cloud Hypervisor"
-            ));
+        let imported = || {
+            spec.requires()
+                .filter(|(feature, _)| IMPORTED_HARDWARE.contains(feature))
+        };
+        for (feature, key) in imported() {
+            if let Some(vmm) = self.vmm_without(feature) {
+                let other = VmmKind::with(feature);
+                return Err(format!(
+                    "`{key}` needs {other}: remove it, or do not choose {vmm}"
+                ));
+            }
         }
         let labels = VmLabels {
             tags: spec.tags.clone(),
             protected: spec.protected,
         };
         let has_new_device =
-            spec.emulated_key().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
+            imported().next().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
         let formats = [
+            (
+                FORMAT_WITH_VMMS,
+                self.defined_vmm().is_some() || spec.machine.has_new_keys(),
+            ),
             (
                 FORMAT_WITH_GUESTS,
                 has_new_device || !spec.freeze || !spec.notes.is_empty() || labels != VmLabels::default(),
@@ -306,7 +330,7 @@ pub fn spec_of(definition: &serde_json::Value) -> anyhow::Result<VmSpec> {
 
 /// Reads a definition from a file. Returns the VM's name, and the text with the chosen VMM in it, which nodes of all
 /// versions understand. Errors name the file and the line.
-pub fn from_file(path: &Path, vmm: Option<VmmKind>) -> anyhow::Result<(String, String)> {
+pub fn from_file(path: &Path, vmm: Option<VmmName>) -> anyhow::Result<(String, String)> {
     let text = text::read_file(path)?;
     let spec = VmSpec::parse_unplaced(&text)
         .with_context(|| format!("{} is not the specification of a VM in a cluster", path.display()))?;

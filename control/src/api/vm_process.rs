@@ -16,7 +16,7 @@ use unibody_client::vms::{Inserted, Insertion};
 use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::vms::{check_names, check_protection, check_seconds, extend_schedule, stop};
+use super::vms::{check_names, check_protection, check_rights, check_seconds, extend_schedule, stop};
 use super::{Api, Done, Reply};
 use crate::access::Identity;
 use crate::cluster::handle::propose::check_format;
@@ -227,16 +227,21 @@ pub(super) async fn reboot_vm(
 }
 
 /// Runs a VM under another VMM. The VM is shut down, and its node starts it again with the same volumes. A stopped VM
-/// uses the other VMM from its next start on.
+/// uses the other VMM from its next start on. Only an admin may choose a VMM that the nodes define in a file.
 #[utoipa::path(post, path = "/v1/vms/{name}/swap", params(("name" = String, Path)), request_body = Swap, responses((status = 204)))]
 pub(super) async fn swap_vm(
     State(api): State<Api>,
+    Extension(who): Extension<Identity>,
     Path(name): Path<String>,
     JsonBody(Swap { to, seconds }): JsonBody<Swap>,
 ) -> Done {
     let seconds = check_seconds(seconds)?;
     let (view, _) = api.view().await;
-    let node = view.state.vm(&name)?.node;
+    let vm = view.state.vm(&name)?;
+    let swapped = api.host.amend(&vm.spec.definition, &VmChange::Vmm(to.clone()));
+    let ((needs, definition), node) = (swapped.map_err(bad_request)?, vm.node);
+    check_format(&view.state, needs.format)?;
+    check_rights(&api, &view.state, &who, &needs, &definition)?;
     if let Some(node) = node {
         // The VM must not be shut down if its node cannot run the other VMM.
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;

@@ -66,7 +66,7 @@ impl Consoles {
             tokio::time::sleep(OPEN_INTERVAL / 10).await;
         }
         Err(conflict(format!(
-            "VM {name} has no console: it is starting, was started by an older version, or writes to its `serial_log` under Cloud Hypervisor"
+            "VM {name} has no console: it is starting, was started by an older version, or its VMM writes the serial port only to a file"
         )))
     }
 

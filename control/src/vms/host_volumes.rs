@@ -1,5 +1,6 @@
 //! Answers the questions of the VMs' host about the volumes of this node.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
 
 use tokio::sync::watch::Receiver;
@@ -33,6 +34,14 @@ impl NodeVolumes for HostVolumes {
             _ = reply.send(volumes.instance(&volume))
         })));
         answer.recv().ok()?
+    }
+
+    fn unconnected(&self) -> BTreeSet<String> {
+        let (reply, answer) = mpsc::channel();
+        self.inputs.send(Input::Volumes(Box::new(move |volumes| {
+            _ = reply.send(volumes.unconnected())
+        })));
+        answer.recv().unwrap_or_default()
     }
 
     fn lineage(&self, vm: &str, volume: &str) -> Option<u64> {

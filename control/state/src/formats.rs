@@ -58,13 +58,15 @@ pub const FORMAT_WITH_DAMAGE: u32 = 24;
 pub const FORMAT_WITH_EARLY_REBUILDS: u32 = 24;
 /// The first format in which a volume can have a home.
 pub const FORMAT_WITH_HOMES: u32 = 25;
+/// The first format in which a VM can name a VMM that its nodes define, and have a time zone and nested virtualisation.
+pub const FORMAT_WITH_VMMS: u32 = 26;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 25;
+pub const FORMAT: u32 = 26;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {

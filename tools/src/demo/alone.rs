@@ -117,7 +117,7 @@ impl Vms {
         vmm.start(&spec)?;
         let said = guest_says(&log)?;
         vmm.kill(VM)?;
-        Ok(format!("a VM under {}: {said}", vmm.kind()))
+        Ok(format!("a VM under {}: {said}", vmm.name()))
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use unibody_client::text::{chain, size};
-use unibody_vmm_adapter::{Accel, RuntimeRoot, VmmKind, auto_accelerator};
+use unibody_vmm_adapter::{Accel, RuntimeRoot, VmmError, auto_accelerator};
 
 use super::{Finding, Subject, look};
 use crate::machine::Machine;
@@ -40,13 +40,30 @@ fn kvm() -> Finding {
 }
 
 fn vmm() -> Finding {
-    let probes = VmmKind::ALL.map(|kind| kind.adapter(RuntimeRoot::from_env()).probe());
-    let versions = Vec::from_iter(probes.iter().flatten().map(|probe| &*probe.version));
-    match probes.iter().filter_map(|probe| probe.as_ref().err()).next_back() {
-        Some(error) if versions.is_empty() => {
-            Finding::problem("vmm", format!("no VM can run here: {}", chain(error)))
+    let root = RuntimeRoot::from_env();
+    // As in a node of a cluster.
+    root.give_users();
+    let (mut versions, mut faults, mut missing) = (Vec::new(), Vec::new(), None::<VmmError>);
+    for (name, vmm) in root.vmms() {
+        let is_built_in = vmm.as_ref().is_ok_and(|vmm| vmm.name().built_in().is_some());
+        match vmm.and_then(|vmm| vmm.probe()) {
+            Ok(probe) => {
+                versions.push(if is_built_in {
+                    probe.version
+                } else {
+                    format!("{name}: {}", probe.version)
+                });
+                faults.extend(probe.outdated);
+            }
+            // One of them is enough.
+            Err(error) if is_built_in => missing = Some(error),
+            Err(error) => faults.push(chain(&error)),
         }
-        _ => Finding::ok("vmm", versions.join("; ")),
+    }
+    match missing.filter(|_| versions.is_empty()) {
+        Some(error) => Finding::problem("vmm", format!("no VM can run here: {}", chain(&error))),
+        None if faults.is_empty() => Finding::ok("vmm", versions.join("; ")),
+        None => Finding::problem("vmm", faults.join("; ")),
     }
 }
 

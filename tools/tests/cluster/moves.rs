@@ -41,7 +41,7 @@ pub(super) fn check_confined(cluster: &Cluster, node: usize, name: &str) {
     let mut threads = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
     let has_own =
         |status: String| status.starts_with("Name:\tvcpu0") && !status.contains("Seccomp_filters:\t1\n");
-    assert!(state.vmm == VmmKind::Qemu || threads.any(has_own));
+    assert!(state.vmm.kind() == Some(VmmKind::Qemu) || threads.any(has_own));
 }
 
 fn start(cluster: &Cluster, name: &str, node: usize, boot: &str, script: &str) {

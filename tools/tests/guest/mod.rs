@@ -15,7 +15,7 @@ use tiny::Tiny;
 use unibody_client::socket::Request;
 use unibody_client::status::NodeStatus;
 use unibody_harness::guest::{LinuxGuest, boot_disk, pvh};
-use unibody_vmm_adapter::{CloudHypervisor, Qemu, VmSpec, Vmm, swap};
+use unibody_vmm_adapter::{VmSpec, VmmKind, swap};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
@@ -131,26 +131,31 @@ fn a_volume_keeps_its_data_when_its_vm_changes_the_vmm() -> Result<()> {
     let node = Node::start(dir, 2, "size=64M,mirror=2")?;
     let tiny = Tiny::new(dir, node.socket())?;
     let (qemu, cloud) = (
-        Qemu::new(tiny.root.clone()),
-        CloudHypervisor::new(tiny.root.clone()),
+        VmmKind::Qemu.adapter(tiny.root.clone()),
+        VmmKind::CloudHypervisor.adapter(tiny.root.clone()),
     );
-    ensure!(tiny.run(&qemu, "write one")?.starts_with("wrote "));
+    ensure!(tiny.run(&*qemu, "write one")?.starts_with("wrote "));
     if let Err(error) = cloud.probe() {
         eprintln!(
             "SKIPPED the half of a_volume_keeps_its_data_when_its_vm_changes_the_vmm that needs Cloud Hypervisor: {error}"
         );
-        tiny.run(&qemu, "verify one")?;
+        tiny.run(&*qemu, "verify one")?;
         return node.finish();
     }
-    tiny.run(&cloud, "verify one")?;
-    tiny.run(&cloud, "write two")?;
+    tiny.run(&*cloud, "verify one")?;
+    tiny.run(&*cloud, "write two")?;
     node.kill();
     let node = Node::start(dir, 2, "size=64M,mirror=2")?;
-    tiny.run(&qemu, "verify two")?;
+    tiny.run(&*qemu, "verify two")?;
 
     cloud.start(&tiny.spec("hold three")?)?;
     pvh::verdict(&tiny.serial("hold three"), LONG)?;
-    swap(&tiny.spec("verify three")?, &cloud, &qemu, Duration::from_secs(1))?;
+    swap(
+        &tiny.spec("verify three")?,
+        &*cloud,
+        &*qemu,
+        Duration::from_secs(1),
+    )?;
     pvh::verdict(&tiny.serial("verify three"), LONG)?;
     drop(tiny);
     node.finish()
@@ -265,7 +270,7 @@ fn a_guest_uses_resize_discard_zeroing_and_boot() -> Result<()> {
     guest.poweroff()?;
     let log = dir.join("firmware.serial");
     let tiny = Tiny::new(dir, node.socket())?;
-    Qemu::new(tiny.root.clone()).start(&VmSpec::parse(&format!(
+    VmmKind::Qemu.adapter(tiny.root.clone()).start(&VmSpec::parse(&format!(
         "name = 'tiny'\nmemory = '64M'\nserial_log = '{}'\n[boot.firmware]\nqemu = '{SEABIOS}'\n[[volumes]]\nname = 'root'\n\
          socket = '{}'\n",
         log.display(),

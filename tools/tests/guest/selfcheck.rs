@@ -10,9 +10,7 @@ use anyhow::{Context, Result, ensure};
 use unibody_harness::guest::backend::StorageDaemon;
 use unibody_harness::guest::{LinuxGuest, boot_files, pvh};
 use unibody_harness::{run, skip, tool, wait_until};
-use unibody_vmm_adapter::{
-    CloudHypervisor, Phase, Qemu, RuntimeRoot, Stopped, Vmm, VmmError, VmmKind, VolumeSpec, swap,
-};
+use unibody_vmm_adapter::{Phase, RuntimeRoot, Stopped, Vmm, VmmError, VmmKind, VolumeSpec, swap};
 
 use super::tiny::Tiny;
 use super::{LONG, SHORT, cache};
@@ -142,30 +140,30 @@ fn check_content(vmm: &dyn Vmm, bench: &Bench) -> Result<()> {
 #[test]
 fn the_tiny_guest_checks_a_disk_under_qemu() -> Result<()> {
     let bench = Bench::new()?;
-    check_content(&Qemu::new(bench.tiny.root.clone()), &bench)
+    check_content(&*VmmKind::Qemu.adapter(bench.tiny.root.clone()), &bench)
 }
 
 #[test]
 fn the_tiny_guest_checks_a_disk_under_cloud_hypervisor() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = CloudHypervisor::new(bench.tiny.root.clone());
-    if !usable(&vmm) {
+    let vmm = VmmKind::CloudHypervisor.adapter(bench.tiny.root.clone());
+    if !usable(&*vmm) {
         return Ok(());
     }
-    check_content(&vmm, &bench)
+    check_content(&*vmm, &bench)
 }
 
 #[test]
 fn a_vm_moves_to_the_other_vmm_and_back_with_its_disk() -> Result<()> {
     let bench = Bench::new()?;
     let (qemu, cloud) = (
-        Qemu::new(bench.tiny.root.clone()),
-        CloudHypervisor::new(bench.tiny.root.clone()),
+        VmmKind::Qemu.adapter(bench.tiny.root.clone()),
+        VmmKind::CloudHypervisor.adapter(bench.tiny.root.clone()),
     );
-    if !usable(&cloud) {
+    if !usable(&*cloud) {
         return Ok(());
     }
-    let (second, first): (&dyn Vmm, &dyn Vmm) = (&cloud, &qemu);
+    let (second, first): (&dyn Vmm, &dyn Vmm) = (&*cloud, &*qemu);
     qemu.start(&bench.tiny.spec("hold there")?)?;
     pvh::verdict(&bench.tiny.serial("hold there"), LONG)?;
     let (stopped, _) = swap(
@@ -205,7 +203,9 @@ fn check_operations(kind: VmmKind) -> Result<()> {
     let process = vmm().start(&spec)?.process;
     pvh::verdict(&bench.tiny.serial("hold x"), LONG)?;
     ensure!(phase()? == Phase::Running, "{:?}", phase()?);
-    ensure!(unibody_vmm_adapter::find(&bench.tiny.root, "tiny")?.is_some_and(|found| found.kind() == kind));
+    ensure!(
+        unibody_vmm_adapter::find(&bench.tiny.root, "tiny")?.is_some_and(|found| found.name() == kind.name())
+    );
     for other in VmmKind::ALL {
         let refused = other.adapter(bench.tiny.root.clone()).start(&spec);
         ensure!(
@@ -279,7 +279,7 @@ fn all_operations_work_under_qemu() -> Result<()> {
 fn all_operations_work_under_cloud_hypervisor() -> Result<()> {
     let vmm = VmmKind::CloudHypervisor.adapter(RuntimeRoot::from_env());
     if usable(&*vmm) {
-        check_operations(vmm.kind())
+        check_operations(VmmKind::CloudHypervisor)
     } else {
         Ok(())
     }
@@ -288,8 +288,8 @@ fn all_operations_work_under_cloud_hypervisor() -> Result<()> {
 #[test]
 fn cloud_hypervisor_removes_a_disk_that_the_guest_releases() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = CloudHypervisor::new(bench.tiny.root.clone());
-    if !usable(&vmm) {
+    let vmm = VmmKind::CloudHypervisor.adapter(bench.tiny.root.clone());
+    if !usable(&*vmm) {
         return Ok(());
     }
     vmm.start(&bench.tiny.spec("yield x")?)?;
@@ -312,7 +312,7 @@ fn cloud_hypervisor_removes_a_disk_that_the_guest_releases() -> Result<()> {
 #[test]
 fn a_linux_guest_supports_hot_plug_and_the_power_button() -> Result<()> {
     let bench = Bench::new()?;
-    let vmm = Qemu::new(bench.tiny.root.clone());
+    let vmm = VmmKind::Qemu.adapter(bench.tiny.root.clone());
     let (kernel, initramfs) = boot_files(&cache(), bench.dir.path())?;
     let mut spec = bench.tiny.spec("console=ttyS0 watch")?;
     spec.memory = "512M".parse().map_err(anyhow::Error::msg)?;

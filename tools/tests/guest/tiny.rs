@@ -50,7 +50,7 @@ impl Tiny {
             std::fs::remove_file(&log)?;
         }
         for notice in vmm.start(&self.spec(work)?)?.notices {
-            eprintln!("{}: {notice}", vmm.kind());
+            eprintln!("{}: {notice}", vmm.name());
         }
         let verdict = pvh::verdict(&log, LONG);
         ensure!(
@@ -59,7 +59,7 @@ impl Tiny {
                     .status("tiny")
                     .is_ok_and(|status| status.phase == Phase::Stopped)),
             "{} did not end after its guest powered off",
-            vmm.kind()
+            vmm.name()
         );
         vmm.kill("tiny")?;
         verdict

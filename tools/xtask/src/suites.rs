@@ -76,9 +76,11 @@ const SEEDS: Suite = Suite {
 const NESTED: Suite = Suite {
     load: Load::Machine,
     sources: &[
-        "vmm-adapter/src/cloud_hypervisor.rs",
+        "vmm-adapter/src/cloud_hypervisor/",
+        "vmm-adapter/src/command/",
         "vmm-adapter/src/jail/",
-        "vmm-adapter/src/migration/",
+        "vmm-adapter/src/migration.rs",
+        "vmm-adapter/src/mover/",
         "dataplane/src/frontend/device/",
         "tools/tests/cluster/drills.rs",
         "tools/tests/cluster/linux_life.rs",
@@ -386,7 +388,9 @@ pub(crate) const SUITES: &[Suite] = &[
             "control/src/volumes/backups",
             "dataplane/src/store/",
             "dataplane/src/wire/",
-            "vmm-adapter/src/migration/",
+            "vmm-adapter/src/migration.rs",
+            "vmm-adapter/src/mover/",
+            "vmm-adapter/src/qemu/",
         ],
         needs: &[Need::Packages, Need::Releases],
         ..SLOW

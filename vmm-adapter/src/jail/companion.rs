@@ -1,12 +1,15 @@
 //! Confines the other processes that parse what a guest has written: its TPM, the servers of its SATA drives, and the reader of
-//! its file systems. None has a network. Under root each has a user of its own.
+//! its file systems. Also the programs that the file of a VMM names. None has a network. Under root each has a user of its own.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::lchown;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::files::Rules;
 use super::filter::Filter;
@@ -17,13 +20,25 @@ use crate::runtime::VmDir;
 
 /// The largest file of a tool: the root file system of an appliance, which is sparse.
 const TOOL_FILE_BYTES: u64 = 16 << 30;
+/// Time for the program of [`ask`] to end, and the pause between two checks.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWER_POLL: Duration = Duration::from_millis(2);
+/// Most bytes that it may print.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// Most characters of its complaint that are shown.
+const COMPLAINT_CHARS_MAX: usize = 500;
 
 fn new_user() -> io::Result<Option<u32>> {
     user::lacks_right().is_none().then(user::unused).transpose()
 }
 
 /// `homes` are the only directories that the process can write. They are new, and private so far.
-fn entrance(command: &mut Command, homes: &[&Path], is_tool: bool) -> io::Result<Entrance> {
+fn entrance(
+    command: &mut Command,
+    reads: &[PathBuf],
+    homes: &[&Path],
+    is_tool: bool,
+) -> io::Result<Entrance> {
     let id = new_user()?;
     for (home, id) in homes.iter().filter_map(|home| Some((home, id?))) {
         for file in fs::read_dir(home)? {
@@ -37,15 +52,20 @@ fn entrance(command: &mut Command, homes: &[&Path], is_tool: bool) -> io::Result
             "PATH",
             "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
         )
-        .current_dir(homes[0]);
+        .current_dir(homes.first().copied().unwrap_or("/".as_ref()));
+    let own = Vec::from_iter(
+        reads
+            .iter()
+            .map(PathBuf::as_path)
+            .chain([command.get_program().as_ref()]),
+    );
     Ok(Entrance {
         output: None,
         passed: Vec::new(),
         cores: None,
         limit: file_limit(if is_tool { TOOL_FILE_BYTES } else { 0 }),
         identity: Identity::new(id),
-        rules: Rules::of_companion(command.get_program().as_ref(), homes, is_tool)
-            .map_err(io::Error::other)?,
+        rules: Rules::of_companion(&own, homes, is_tool).map_err(io::Error::other)?,
         filter: Some(Filter::with_children(is_tool)?),
     })
 }
@@ -55,7 +75,7 @@ pub(crate) fn of_vm(command: &mut Command, dir: &VmDir, home: &Path, socket: Fil
     Ok(Entrance {
         passed: vec![socket],
         cores: dir.cores,
-        ..entrance(command, &[home], false)?
+        ..entrance(command, &[], &[home], false)?
     })
 }
 
@@ -64,7 +84,62 @@ pub(crate) fn of_vm(command: &mut Command, dir: &VmDir, home: &Path, socket: Fil
 /// # Errors
 /// The confinement cannot be prepared.
 pub fn confine_tool(command: &mut Command, homes: &[&Path]) -> io::Result<()> {
-    let entrance = entrance(command, homes, true)?;
+    let entrance = entrance(command, &[], homes, true)?;
+    enter_before_exec(command, entrance);
+    Ok(())
+}
+
+/// Runs a program that writes no file and starts no other, with `input`. Returns what it has printed. An error reads well after the
+/// program's name.
+pub(crate) fn ask(mut command: Command, reads: &[PathBuf], input: &[u8]) -> io::Result<Vec<u8>> {
+    let failed = |error: io::Error| io::Error::other(format!("does not start: {error}"));
+    let file = || io::Result::Ok(File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?));
+    let (mut stdin, stdout, stderr) = (file()?, file()?, file()?);
+    stdin.write_all(input).and_then(|()| stdin.rewind())?;
+    command
+        .stdin(stdin)
+        .stdout(stdout.try_clone()?)
+        .stderr(stderr.try_clone()?);
+    let entrance = entrance(&mut command, reads, &[], false).map_err(failed)?;
+    enter_before_exec(&mut command, entrance);
+    let (mut child, end) = (command.spawn().map_err(failed)?, Instant::now() + ANSWER_TIMEOUT);
+    let status = loop {
+        match child.try_wait()? {
+            Some(status) => break status,
+            None if Instant::now() < end => std::thread::sleep(ANSWER_POLL),
+            None => {
+                child.kill()?;
+                crate::reaper::reap(child);
+                let seconds = ANSWER_TIMEOUT.as_secs();
+                return Err(io::Error::other(format!("has not ended within {seconds} s")));
+            }
+        }
+    };
+    let read = |mut file: File| {
+        let mut bytes = Vec::new();
+        file.rewind()?;
+        match file.take(ANSWER_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > ANSWER_BYTES_MAX {
+            true => Err(io::Error::other(format!(
+                "has printed more than {ANSWER_BYTES_MAX} bytes"
+            ))),
+            false => Ok(bytes),
+        }
+    };
+    if status.success() {
+        return read(stdout);
+    }
+    let complaint = read(stderr)?;
+    let complaint = String::from_utf8_lossy(&complaint);
+    Err(io::Error::other(match complaint.trim().lines().next_back() {
+        Some(line) => {
+            let printable = line.chars().filter(|c| !c.is_control());
+            format!("says: {}", String::from_iter(printable.take(COMPLAINT_CHARS_MAX)))
+        }
+        None => format!("ended with {status}"),
+    }))
+}
+
+fn enter_before_exec(command: &mut Command, entrance: Entrance) {
     // SAFETY: the closure runs between fork and exec. `close_range` only sets flags, and `BeforeExec` promises that `pass`
     // neither allocates nor locks.
     unsafe {
@@ -78,7 +153,6 @@ pub fn confine_tool(command: &mut Command, homes: &[&Path]) -> io::Result<()> {
             entrance.pass()
         })
     };
-    Ok(())
 }
 
 /// Leaves this process, which must have one thread, little more than the descriptors that it has.
@@ -86,7 +160,7 @@ pub fn confine_tool(command: &mut Command, homes: &[&Path]) -> io::Result<()> {
 /// # Errors
 /// The kernel has refused a step.
 pub fn confine_self() -> io::Result<()> {
-    let rules = Rules::of_companion("/usr".as_ref(), &[], false).map_err(io::Error::other)?;
+    let rules = Rules::of_companion(&[], &[], false).map_err(io::Error::other)?;
     Identity::new(new_user()?).assume()?;
     rules.iter().try_for_each(Rules::enforce)?;
     Filter::new()?.enforce()

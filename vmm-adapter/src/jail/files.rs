@@ -11,7 +11,6 @@ use landlock::{
 use super::Jail;
 use super::tap::TUN;
 use super::user::KVM;
-use crate::VmmKind;
 use crate::runtime::VmDir;
 
 /// The first version that covers Unix sockets.
@@ -50,8 +49,8 @@ pub(super) fn is_system(path: &Path) -> bool {
 }
 
 /// The files of its directory that a VMM may read, if they exist.
-pub(super) fn readable(dir: &VmDir) -> [PathBuf; 2] {
-    [dir.seed(), dir.built_in_kernel()]
+pub(super) fn readable(dir: &VmDir) -> [PathBuf; 3] {
+    [dir.seed(), dir.built_in_kernel(), dir.configuration()]
 }
 
 /// Those that it may also write.
@@ -59,16 +58,15 @@ pub(super) fn writable(dir: &VmDir) -> [PathBuf; 2] {
     [dir.uefi_variables(), dir.api_lock()]
 }
 
+pub(super) fn has_landlock() -> bool {
+    Rules::of_companion(&[], &[], false).is_ok_and(|rules| rules.is_some())
+}
+
 pub(super) struct Rules(OwnedFd);
 
 impl Rules {
     /// The rules for a VMM that also reads the files `more`. `None` if the kernel has no Landlock.
-    pub(super) fn new(
-        dir: &VmDir,
-        kind: VmmKind,
-        jail: &Jail,
-        more: &[PathBuf],
-    ) -> Result<Option<Self>, RulesetError> {
+    pub(super) fn new(dir: &VmDir, jail: &Jail, more: &[PathBuf]) -> Result<Option<Self>, RulesetError> {
         let mut handled = AccessFs::from_all(VERSION);
         if jail.confinement.user.is_none() {
             // Its volumes have no links, and one that is added later can have its socket anywhere.
@@ -76,9 +74,7 @@ impl Rules {
         }
         let mut devices = vec!["/dev/null", KVM];
         devices.extend((jail.taps.len() < jail.spec.networks.len()).then_some(TUN));
-        if kind == VmmKind::CloudHypervisor {
-            devices.extend(["/dev/ptmx", "/dev/pts"]);
-        }
+        devices.extend(jail.needs.devices);
         let libraries = std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
         let libraries = std::env::split_paths(&libraries).filter(|path| path.is_absolute());
         let public = SYSTEM
@@ -88,7 +84,10 @@ impl Rules {
             .chain(libraries);
         let read = public.chain(readable(dir)).chain(more.iter().cloned());
         let write = AccessFs::ReadFile | AccessFs::WriteFile;
-        let sockets = AccessFs::MakeSock | AccessFs::RemoveFile | AccessFs::ResolveUnix;
+        let mut sockets = landlock::BitFlags::from(AccessFs::ResolveUnix);
+        if jail.needs.makes_sockets {
+            sockets |= AccessFs::MakeSock | AccessFs::RemoveFile;
+        }
         let rules = Ruleset::default()
             .handle_access(handled)?
             .scope(Scope::from_all(VERSION))?
@@ -100,9 +99,9 @@ impl Rules {
         Ok(Option::<OwnedFd>::from(rules).map(Rules))
     }
 
-    /// The rules for a program that works in `homes`.
+    /// The rules for a program that reads `own` and works in `homes`.
     pub(super) fn of_companion(
-        program: &Path,
+        own: &[&Path],
         homes: &[&Path],
         is_tool: bool,
     ) -> Result<Option<Self>, RulesetError> {
@@ -121,7 +120,7 @@ impl Rules {
             .scope(Scope::from_all(VERSION))?
             .create()?
             .add_rules(path_beneath_rules(
-                read.map(Path::new).chain([program]),
+                read.map(Path::new).chain(own.iter().copied()),
                 AccessFs::from_read(VERSION),
             ))?
             .add_rules(path_beneath_rules(devices, write | AccessFs::IoctlDev))?

@@ -8,6 +8,7 @@
 //! * Such a VMM can change its directory only until [`seal`], which comes before it sees the first byte of a guest. So the node
 //!   finds no link there that it has not made itself.
 //! * What this machine does not allow is left out, and recorded as a gap in the VM's state. Any other failure fails the start.
+//! * A VMM that a file defines starts without a gap, or not at all.
 
 pub(crate) mod companion;
 mod files;
@@ -32,11 +33,51 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::process::BeforeExec;
 use crate::runtime::{Confinement, VmDir};
-use crate::spec::{Bus, Firmware};
-use crate::{Accel, Process, VmSpec, VmmError, VmmKind, logs, uefi};
+use crate::spec::Bus;
+use crate::{Accel, Process, Profile, RuntimeRoot, VmSpec, VmmError, logs};
 
 /// The variables that a VMM inherits.
 const ENVIRONMENT: [&str; 5] = ["PATH", "HOME", "TZ", "LD_LIBRARY_PATH", "QEMU_MODULE_DIR"];
+
+const NO_LANDLOCK: &str = "the kernel has no Landlock: add `landlock` to its parameter `lsm`";
+
+/// What a VMM needs in its jail. The default is the least.
+pub(crate) struct Needs {
+    /// It opens its taps by their names, and writes its serial port to the standard output. Otherwise it takes both as descriptors.
+    pub(crate) opens_taps: bool,
+    /// The file for what the guest writes to its serial port.
+    pub(crate) serial_log: Option<PathBuf>,
+    /// Devices that it opens, besides KVM and taps.
+    pub(crate) devices: &'static [&'static str],
+    /// The image that boots the guest. Like a kernel, it is copied if the VMM could not read it.
+    pub(crate) firmware: Option<PathBuf>,
+    /// Other files that it reads.
+    pub(crate) reads: Vec<PathBuf>,
+    /// It reads its boot files again at each reboot, when Landlock would refuse one that was replaced.
+    pub(crate) rereads_boot_files: bool,
+    /// It loads files from beside its program, so those of a program outside of the system's directories are unknown.
+    pub(crate) has_modules: bool,
+    /// It creates sockets in its directory, and holds the guest back until [`seal`]. Otherwise the directory is sealed before it starts.
+    pub(crate) makes_sockets: bool,
+    /// It makes the guest's memory only once, and not at each reboot.
+    pub(crate) keeps_memory: bool,
+}
+
+impl Default for Needs {
+    fn default() -> Self {
+        Needs {
+            opens_taps: true,
+            serial_log: None,
+            devices: &[],
+            firmware: None,
+            reads: Vec::new(),
+            rereads_boot_files: false,
+            has_modules: false,
+            makes_sockets: false,
+            keeps_memory: false,
+        }
+    }
+}
 
 /// The confinement of a VMM that is about to start.
 pub(crate) struct Jail {
@@ -44,6 +85,8 @@ pub(crate) struct Jail {
     /// The VM's specification and directory, with the paths that the VMM must use.
     pub(crate) spec: VmSpec,
     pub(crate) dir: VmDir,
+    /// These, too.
+    pub(crate) needs: Needs,
     serial_log: Option<File>,
     /// The connection to the TPM.
     pub(crate) tpm: Option<File>,
@@ -56,7 +99,7 @@ pub(crate) struct Jail {
     filter: Option<filter::Filter>,
 }
 
-/// The descriptors that QEMU inherits.
+/// The descriptors that a VMM inherits, unless it opens its taps.
 #[derive(Default)]
 pub(crate) struct Passed {
     pub(crate) serial_log: Option<RawFd>,
@@ -69,14 +112,12 @@ impl Jail {
     /// Prepares the directory, the sockets and the taps of a VM for `program`.
     pub(crate) fn build(
         dir: &VmDir,
-        kind: VmmKind,
+        profile: &Profile,
+        needs: Needs,
         spec: &VmSpec,
         accel: Accel,
         program: &Path,
     ) -> Result<Self, VmmError> {
-        let failed = || VmmError::io("confining the VMM", dir.path());
-        let is_qemu = kind == VmmKind::Qemu;
-        let log = spec.serial_log.clone().or(is_qemu.then(|| dir.serial_log()));
         let mut jail = Jail {
             confinement: Confinement {
                 user: None,
@@ -84,70 +125,67 @@ impl Jail {
             },
             spec: spec.clone(),
             dir: dir.clone(),
-            serial_log: log.as_deref().map(logs::open_serial).transpose()?,
+            serial_log: needs.serial_log.as_deref().map(logs::open_serial).transpose()?,
+            needs,
             tpm: None,
             taps: Vec::new(),
             vhosts: BTreeMap::new(),
             rules: None,
             filter: None,
         };
-        if let Some(why) = exemption(program) {
-            jail.confinement.gaps.push(why);
-            // A script need not pass descriptors on.
-            jail.serial_log.take_if(|_| is_qemu);
-            return Ok(jail);
+        match exemption(program) {
+            Some(why) => {
+                jail.confinement.gaps.push(why);
+                // A script need not pass descriptors on.
+                jail.serial_log.take_if(|_| !jail.needs.opens_taps);
+            }
+            None => jail.confine(dir, profile, accel, program)?,
         }
-        jail.filter = Some(filter::Filter::new().map_err(failed())?);
-        for (index, _) in spec
-            .networks
-            .iter()
-            .enumerate()
-            .filter(|(_, nic)| is_qemu && nic.vhost)
-        {
-            jail.vhosts.insert(index, tap::open_vhost()?);
-        }
-        let mut readable = vec![program.to_owned()];
-        if !is_qemu {
-            jail.spec.boot.firmware = uefi::for_cloud_hypervisor(spec)?.map(|path| Firmware {
-                cloud_hypervisor: Some(path.to_owned()),
-                qemu: None,
-            });
-            // Cloud Hypervisor would otherwise have to create the API's lock file itself.
-            File::create(dir.api_lock()).map_err(failed())?;
-        } else if spec.boot.uefi {
-            readable.push(uefi::find(spec.boot.secure)?.code);
-        }
-        let devices = [
-            (accel == Accel::Kvm).then_some(user::KVM),
-            (!is_qemu && !spec.networks.is_empty()).then_some(tap::TUN),
-        ];
-        match user::obstacle(dir, &readable, devices.into_iter().flatten())
-            .or_else(|| sockets::obstacle(dir, spec))
-        {
-            Some(why) => jail
-                .confinement
-                .gaps
-                .push(format!("it has no user of its own, because {why}")),
-            None => jail.give_user(dir, kind)?,
-        }
-        readable.extend(jail.provide_boot_files(dir, kind)?);
-        if is_qemu && !files::is_system(program) {
-            jail.confinement.gaps.push(format!(
-                "it has no Landlock, because the files that {} needs are unknown: install it below /usr/local",
-                program.display()
-            ));
-            return Ok(jail);
-        }
-        jail.rules = files::Rules::new(dir, kind, &jail, &readable)
-            .map_err(|error| failed()(io::Error::other(error)))?;
-        if jail.rules.is_none() {
-            let gap = "the kernel has no Landlock: add `landlock` to its parameter `lsm`";
-            jail.confinement.gaps.push(gap.into());
-        }
-        Ok(jail)
+        refuse_gaps(profile, &jail.confinement.gaps).map(|()| jail)
     }
 
-    fn give_user(&mut self, dir: &VmDir, kind: VmmKind) -> Result<(), VmmError> {
+    fn confine(
+        &mut self,
+        dir: &VmDir,
+        profile: &Profile,
+        accel: Accel,
+        program: &Path,
+    ) -> Result<(), VmmError> {
+        let failed = || VmmError::io("confining the VMM", dir.path());
+        self.filter = Some(filter::Filter::new().map_err(failed())?);
+        let (opens_taps, networks) = (self.needs.opens_taps, &self.spec.networks);
+        for (index, _) in networks
+            .iter()
+            .enumerate()
+            .filter(|(_, nic)| nic.vhost && !opens_taps)
+        {
+            self.vhosts.insert(index, tap::open_vhost()?);
+        }
+        let mut readable = [&own_files(profile, program)[..], &self.needs.reads].concat();
+        let devices = [
+            (accel == Accel::Kvm).then_some(user::KVM),
+            (opens_taps && !networks.is_empty()).then_some(tap::TUN),
+        ];
+        match user::obstacle(dir.may_have_user, &readable, devices.into_iter().flatten())
+            .or_else(|| sockets::obstacle(dir, &self.spec))
+        {
+            Some(why) => self.confinement.gaps.push(no_user(&why)),
+            None => self.give_user(dir)?,
+        }
+        readable.extend(self.provide_boot_files(dir)?);
+        if let Some(gap) = unknown_files(profile, program, self.needs.has_modules) {
+            self.confinement.gaps.push(gap);
+            return Ok(());
+        }
+        self.rules =
+            files::Rules::new(dir, self, &readable).map_err(|error| failed()(io::Error::other(error)))?;
+        self.confinement
+            .gaps
+            .extend(self.rules.is_none().then(|| NO_LANDLOCK.into()));
+        Ok(())
+    }
+
+    fn give_user(&mut self, dir: &VmDir) -> Result<(), VmmError> {
         let id = user::unused().map_err(VmmError::io("finding a user for the VMM", "/proc"))?;
         (self.confinement.user, self.dir) = (Some(id), dir.seen_by(Some(id)));
         let cdroms = (0..self.spec.cdroms.len()).map(|index| dir.cdrom_socket(index));
@@ -170,36 +208,35 @@ impl Jail {
             *volume = sockets::grant(dir, id, volume)?;
         }
         for nic in &mut self.spec.networks {
-            let opened = match kind {
-                VmmKind::Qemu => tap::open(&nic.tap).map(Some),
-                // A confined Cloud Hypervisor would fail to set the MTU. If given no MTU, it reports the tap's to the guest.
-                VmmKind::CloudHypervisor => tap::give(&nic.tap, nic.mtu.take(), id).map(|()| None),
+            let opened = match self.needs.opens_taps {
+                false => tap::open(&nic.tap).map(Some),
+                // A confined VMM would fail to set the MTU. If given no MTU, Cloud Hypervisor reports the tap's to the guest.
+                true => tap::give(&nic.tap, nic.mtu.take(), id).map(|()| None),
             };
             self.taps
                 .extend(opened.map_err(VmmError::io("opening the tap device", &nic.tap))?);
         }
-        share(dir.path(), id, 0o730)
+        share(
+            dir.path(),
+            id,
+            if self.needs.makes_sockets { 0o730 } else { 0o710 },
+        )
     }
 
     /// Copies the operator's boot files that the VMM could not read into its directory. Returns all that it reads.
-    fn provide_boot_files(&mut self, dir: &VmDir, kind: VmmKind) -> Result<Vec<PathBuf>, VmmError> {
+    fn provide_boot_files(&mut self, dir: &VmDir) -> Result<Vec<PathBuf>, VmmError> {
         let (user, boot) = (self.confinement.user, &mut self.spec.boot);
         let is_built_in = boot.is_built_in();
-        let firmware = boot.firmware.as_mut().and_then(|firmware| match kind {
-            VmmKind::Qemu => firmware.qemu.as_mut(),
-            VmmKind::CloudHypervisor => firmware.cloud_hypervisor.as_mut(),
-        });
         let mut readable = Vec::new();
         for (name, path) in [
             ("kernel.copy", boot.kernel.as_mut().filter(|_| !is_built_in)),
             ("initramfs.copy", boot.initramfs.as_mut()),
-            ("firmware.copy", firmware),
+            ("firmware.copy", self.needs.firmware.as_mut()),
         ] {
             let copy = dir.path().join(name);
             let Some(path) = path else { continue };
-            // Cloud Hypervisor reads them again at each reboot, and Landlock would refuse a file that was replaced.
             if user.is_some() && !user::is_public(path)
-                || kind == VmmKind::CloudHypervisor && !files::is_system(path)
+                || self.needs.rereads_boot_files && !files::is_system(path)
             {
                 fs::copy(&path, &copy).map_err(VmmError::io("copying a boot file of the VM", &path))?;
                 user.map_or(Ok(()), |id| share(&copy, id, 0o640))?;
@@ -226,7 +263,7 @@ impl Jail {
     }
 
     /// Sets the environment and the directory of the VMM's command, and gives up what its process needs.
-    pub(crate) fn entrance(&mut self, command: &mut Command, dir: &VmDir, kind: VmmKind) -> Entrance {
+    pub(crate) fn entrance(&mut self, command: &mut Command, dir: &VmDir) -> Entrance {
         let inherited = ENVIRONMENT
             .iter()
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
@@ -236,7 +273,7 @@ impl Jail {
         }
         Entrance {
             // Cloud Hypervisor empties a log file that it opens itself.
-            output: self.serial_log.take_if(|_| kind == VmmKind::CloudHypervisor),
+            output: self.serial_log.take_if(|_| self.needs.opens_taps),
             passed: (self.taps.drain(..).chain(self.serial_log.take()))
                 .chain(self.tpm.take())
                 .chain(std::mem::take(&mut self.vhosts).into_values())
@@ -250,11 +287,10 @@ impl Jail {
         }
     }
 
-    /// Lowers the limit on files of a QEMU that has its memory. Its largest new file is the page log of a move. Cloud Hypervisor
-    /// makes new memory at each reboot.
+    /// Lowers the limit on files of a VMM that has its memory for good. Its largest new file is the page log of a move.
     pub(crate) fn lower_file_limit(&self, process: &Process) {
-        if let Some(pid) =
-            Pid::from_raw(process.pid as i32).filter(|_| self.filter.is_some() && process.is_alive())
+        if let Some(pid) = Pid::from_raw(process.pid as i32)
+            .filter(|_| self.needs.keeps_memory && self.filter.is_some() && process.is_alive())
         {
             // For another user this takes CAP_SYS_RESOURCE. Without that the first limit stays.
             prlimit(Some(pid), Resource::Fsize, file_limit(self.spec.memory.0 >> 14)).ok();
@@ -313,6 +349,65 @@ fn checked(result: impl Into<i64>) -> io::Result<()> {
         Err(io::Error::last_os_error())
     } else {
         Ok(())
+    }
+}
+
+/// What a VMM reads for every VM.
+fn own_files(profile: &Profile, program: &Path) -> Vec<PathBuf> {
+    [&[program.to_owned()], profile.reads()].concat()
+}
+
+fn no_user(why: &str) -> String {
+    format!("it has no user of its own, because {why}")
+}
+
+/// Why Landlock would break a program. The file of a defined VMM lists what it reads.
+fn unknown_files(profile: &Profile, program: &Path, has_modules: bool) -> Option<String> {
+    (has_modules && profile.file().is_none() && !files::is_system(program)).then(|| {
+        format!(
+            "it has no Landlock, because the files that {} needs are unknown: install it below /usr/local",
+            program.display()
+        )
+    })
+}
+
+/// The gaps that every VM of a VMM would have now. See [`Needs::has_modules`].
+pub(crate) fn expected_gaps(
+    root: &RuntimeRoot,
+    profile: &Profile,
+    program: &Path,
+    accel: Accel,
+    has_modules: bool,
+) -> Vec<String> {
+    if let Some(why) = exemption(program) {
+        return vec![why];
+    }
+    let mut files = own_files(profile, program);
+    files.extend(profile.file().and_then(|file| file.translator.clone()));
+    let devices = (accel == Accel::Kvm).then_some(user::KVM);
+    let user = user::obstacle(root.gives_users(), &files, devices.into_iter()).map(|why| no_user(&why));
+    let landlock = unknown_files(profile, program, has_modules)
+        .or_else(|| (!files::has_landlock()).then(|| NO_LANDLOCK.into()));
+    user.into_iter().chain(landlock).collect()
+}
+
+/// Refuses a defined VMM that [`Jail::build`] would refuse for every VM. This starts no process.
+pub(crate) fn require_no_gaps(
+    root: &RuntimeRoot,
+    profile: &Profile,
+    program: &Path,
+    accel: Accel,
+) -> Result<(), VmmError> {
+    match profile.file() {
+        Some(_) => refuse_gaps(profile, &expected_gaps(root, profile, program, accel, false)),
+        None => Ok(()),
+    }
+}
+
+fn refuse_gaps(profile: &Profile, gaps: &[String]) -> Result<(), VmmError> {
+    match gaps.first().filter(|_| profile.file().is_some()) {
+        Some(gap) => Err(profile.unsupported(format!("a defined VMM runs only fully confined, but {gap}"))),
+        None => Ok(()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 
 use super::checked;
-use crate::{VmmError, VmmKind};
+use crate::VmmError;
 
 pub(super) const TUN: &str = "/dev/net/tun";
 
@@ -15,9 +15,10 @@ const VHOST_NET: &str = "/dev/vhost-net";
 /// Opens the device that moves the packets of one interface in the kernel. That loads its module.
 pub(crate) fn open_vhost() -> Result<File, VmmError> {
     let opened = File::options().read(true).write(true).open(VHOST_NET);
-    opened.map_err(|error| VmmError::Unsupported {
-        kind: VmmKind::Qemu,
-        problem: format!("{VHOST_NET} does not open ({error}); load the module vhost_net, or remove `vhost` from the interface"),
+    opened.map_err(|error| {
+        VmmError::Machine(format!(
+            "{VHOST_NET} does not open ({error}); load the module vhost_net, or remove `vhost` from the interface"
+        ))
     })
 }
 

@@ -10,8 +10,9 @@ use rustix::thread::{CapabilitySet, capabilities};
 use tempfile::TempDir;
 
 use super::*;
+use crate::cloud_hypervisor::terminal;
 use crate::lifecycle::Launch;
-use crate::{RuntimeRoot, terminal};
+use crate::{Firmware, VmmKind};
 
 const PYTHON: &str = "/usr/bin/python3";
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -98,7 +99,7 @@ impl Node {
         let (dir, spec) = (self.root.vm(name), self.spec(name, &volume));
         let launch = Launch {
             dir: &dir,
-            kind,
+            profile: &Profile::BuiltIn(kind),
             spec: &spec,
             accel: Accel::Tcg,
             seed: None,
@@ -113,10 +114,16 @@ impl Node {
                 .serial_log
                 .filter(|_| kind == VmmKind::Qemu)
                 .unwrap_or(1);
-            vec![jail.dir.api_socket().display().to_string(), log.to_string()]
+            Ok(vec![jail.dir.api_socket().display().to_string(), log.to_string()])
+        };
+        let needs = || {
+            Ok(match kind {
+                VmmKind::Qemu => crate::qemu::needs(&spec, &dir),
+                VmmKind::CloudHypervisor => crate::cloud_hypervisor::needs(&spec),
+            })
         };
         let mut api = None;
-        let process = launch.run(command, arguments, |process, _| {
+        let process = launch.run(command, needs, arguments, |process, _| {
             let connected = process.retry(TIMEOUT, || UnixStream::connect(dir.api_socket()));
             api = Some(connected.map_err(VmmError::io("connecting", dir.path()))?);
             seal(&dir)
@@ -187,7 +194,7 @@ fn a_broken_vmm_gets_no_file_no_connection_and_no_secret() {
             return;
         };
         let a = node.start("a", kind, "");
-        let gaps = a.dir.require(kind).unwrap().confinement.gaps;
+        let gaps = a.dir.require_running().unwrap().confinement.gaps;
         assert_eq!(gaps.is_empty(), gives_users, "{gaps:?}");
         let own = a.dir.seen_by(a.dir.user().unwrap());
         let fallocate = |mode| {
@@ -359,7 +366,8 @@ fn what_can_not_be_confined_has_its_reason() {
     ] {
         fs::write(&program, text).unwrap();
         set_mode(&program, mode);
-        let jail = Jail::build(&dir, VmmKind::Qemu, &spec, Accel::Tcg, &program).unwrap();
+        let (profile, needs) = (Profile::BuiltIn(VmmKind::Qemu), crate::qemu::needs(&spec, &dir));
+        let jail = Jail::build(&dir, &profile, needs, &spec, Accel::Tcg, &program).unwrap();
         assert!(jail.confinement.gaps.concat().contains(reason), "{reason}");
     }
 }

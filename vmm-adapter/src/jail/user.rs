@@ -9,7 +9,6 @@ use std::{fs, io};
 use rustix::thread::{self, CapabilitySet, CapabilitySets, Gid, Uid};
 
 use super::tap::TUN;
-use crate::runtime::VmDir;
 
 /// Neither Debian nor systemd gives out the ids from here on. The first 2^24 are for the children of tasks.
 pub const FIRST_FREE_ID: u32 = 0x7000_0000;
@@ -68,15 +67,18 @@ pub(super) fn lacks_right() -> Option<String> {
 
 /// Why a VMM that needs these files and devices cannot have a user of its own.
 pub(super) fn obstacle(
-    dir: &VmDir,
+    may_have_user: bool,
     files: &[PathBuf],
     mut devices: impl Iterator<Item = &'static str>,
 ) -> Option<String> {
-    if !dir.may_have_user {
+    if !may_have_user {
         return Some("it was started outside of a cluster, or before all nodes were upgraded".into());
     }
     if let Some(why) = lacks_right() {
         return Some(why);
+    }
+    if let Some(file) = files.iter().find(|file| !file.exists()) {
+        return Some(format!("{} does not exist", file.display()));
     }
     if let Some(file) = files.iter().find(|file| !is_public(file)) {
         return Some(format!("{} is private: let all users use it", file.display()));

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::arguments::AGENT_ID;
 use super::monitor::{ANSWER_BYTES_MAX, Answer, Monitor};
-use crate::qemu_arguments::AGENT_ID;
 use crate::runtime::VmDir;
-use crate::{RuntimeRoot, VmmKind, backend};
+use crate::{Feature, RuntimeRoot, backend};
 
 /// Time for an answer, and for that to a freeze.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +43,9 @@ impl GuestAgent {
     /// QEMU or the agent does not answer.
     pub fn connect(root: &RuntimeRoot, name: &str) -> io::Result<Option<Self>> {
         let dir = root.vm(name);
-        let has_agent = dir.require(VmmKind::Qemu).is_ok()
+        let has_agent = dir
+            .require_running()
+            .is_ok_and(|state| state.vmm.has(Feature::Agent))
             && Monitor::connect(&dir).map_err(io::Error::other)?.has_agent();
         has_agent.then(|| Self::open(&dir)).transpose()
     }

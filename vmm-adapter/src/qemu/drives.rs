@@ -9,9 +9,9 @@ use std::fs;
 use serde_json::json;
 
 use super::Monitor;
-use crate::qemu_arguments::{CDROM_WAIT_SECONDS, cdrom_id};
+use super::arguments::{CDROM_WAIT_SECONDS, cdrom_id};
 use crate::runtime::VmDir;
-use crate::{RuntimeRoot, VmmError, VmmKind};
+use crate::{Feature, RuntimeRoot, VmmError};
 
 fn media(dir: &VmDir) -> BTreeMap<String, String> {
     serde_json::from_slice(&fs::read(dir.media()).unwrap_or_default()).unwrap_or_default()
@@ -52,7 +52,10 @@ impl RuntimeRoot {
     pub fn insert(&self, name: &str, volume: &str, index: usize) -> Result<bool, VmmError> {
         let dir = self.vm(name);
         let (_lock, mut spec) = (dir.lock()?, self.spec(name)?);
-        if dir.require(VmmKind::CloudHypervisor).is_ok() {
+        if dir
+            .require_running()
+            .is_ok_and(|state| !state.vmm.has(Feature::Cdrom))
+        {
             return Ok(false);
         }
         let mut monitor = Monitor::connect(&dir)?;

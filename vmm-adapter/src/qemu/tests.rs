@@ -28,7 +28,11 @@ fn running(root: &RuntimeRoot) -> (VmDir, Process) {
     root.create("a").unwrap();
     let dir = root.vm("a");
     let state = dir
-        .create_state(KIND, crate::Accel::Tcg, Default::default())
+        .create_state(
+            &Profile::BuiltIn(VmmKind::Qemu),
+            crate::Accel::Tcg,
+            Default::default(),
+        )
         .unwrap();
     let process = spawn_detached(
         Command::new("sleep").arg("60"),
@@ -44,7 +48,7 @@ fn a_silent_qemu_is_ended_only_if_its_guest_has_powered_off() {
     let root = tempfile::tempdir().unwrap();
     let root = RuntimeRoot::new(root.path());
     let (dir, process) = running(&root);
-    let qemu = Qemu::new(root);
+    let qemu = VmmKind::Qemu.adapter(root);
     assert!(qemu.status("a").is_err() && process.is_alive());
     writeln!(dir.open_log().unwrap(), "{EXIT_TRACE} reason=6").unwrap();
     assert_eq!(qemu.status("a").unwrap().phase, Phase::Stopped);
@@ -93,7 +97,9 @@ fn a_suspended_guest_is_woken_before_it_is_stopped() {
         }
     };
     std::thread::spawn(move || serve(&listener, reply));
-    let stopped = Qemu::new(RuntimeRoot::new(root.path())).stop("a", Duration::from_secs(60).into());
+    let stopped = VmmKind::Qemu
+        .adapter(RuntimeRoot::new(root.path()))
+        .stop("a", Duration::from_secs(60).into());
     assert_eq!(stopped.unwrap(), Stopped::Graceful);
     let asked: Vec<_> = asked
         .try_iter()
@@ -109,7 +115,9 @@ fn a_guest_keeps_the_only_volume_that_it_can_boot() {
     let (dir, process) = running(&root);
     let spec = VmSpec::parse("name='a'\nmemory='1G'\n[[volumes]]\nname='v'\nsocket='/s'").unwrap();
     dir.write_spec(&spec).unwrap();
-    let refused = Qemu::new(root.clone()).remove_volume("a", "v", Duration::ZERO.into());
+    let refused = VmmKind::Qemu
+        .adapter(root.clone())
+        .remove_volume("a", "v", Duration::ZERO.into());
     assert!(matches!(refused, Err(VmmError::Spec(_))), "{refused:?}");
     assert_eq!(root.spec("a").unwrap(), spec);
     process.kill().unwrap();
@@ -167,7 +175,7 @@ fn a_stop_resumes_a_paused_guest_only_when_its_volumes_are_connected() {
         }
     };
     std::thread::spawn(move || serve(&listener, reply));
-    let stopped = Qemu::new(root).stop("a", Duration::ZERO.into());
+    let stopped = VmmKind::Qemu.adapter(root).stop("a", Duration::ZERO.into());
     assert_eq!(stopped.unwrap(), Stopped::Killed, "the timeout is zero");
     let asked: Vec<_> = asked
         .try_iter()

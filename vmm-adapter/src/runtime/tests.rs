@@ -1,11 +1,16 @@
 //! Tests of the runtime directories.
 
 use super::*;
+use crate::VmmKind;
 
 /// Writes and returns the state of a VM whose VMM is this test's process.
 fn state(vm: &VmDir) -> String {
-    vm.create_state(VmmKind::Qemu, Accel::Tcg, Confinement::default())
-        .unwrap();
+    vm.create_state(
+        &Profile::BuiltIn(VmmKind::Qemu),
+        Accel::Tcg,
+        Confinement::default(),
+    )
+    .unwrap();
     let header = fs::read_to_string(vm.state_path()).unwrap();
     header + &fs::read_to_string("/proc/self/stat").unwrap()
 }
@@ -39,16 +44,16 @@ fn a_vm_runs_only_while_the_process_in_its_state_runs() {
         "a recycled process id must not pass for the VM"
     );
     assert!(matches!(
-        vm.require(VmmKind::Qemu),
+        vm.require(&VmmKind::Qemu.name()),
         Err(VmmError::NotRunning { .. })
     ));
     fs::write(vm.state_path(), state).unwrap();
-    assert_eq!(vm.require(VmmKind::Qemu).unwrap().process, process);
+    assert_eq!(vm.require(&VmmKind::Qemu.name()).unwrap().process, process);
     assert!(matches!(
-        vm.require(VmmKind::CloudHypervisor),
+        vm.require(&VmmKind::CloudHypervisor.name()),
         Err(VmmError::OtherVmm { .. })
     ));
-    vm.clear(VmmKind::Qemu).unwrap();
+    vm.clear(&VmmKind::Qemu.name()).unwrap();
     assert!(vm.running().unwrap().is_none());
 }
 
@@ -75,7 +80,7 @@ fn the_serial_log_survives_a_swap() {
     fs::write(vm.serial_log(), "login:").unwrap();
     for (next, is_kept) in [(VmmKind::CloudHypervisor, true), (VmmKind::Qemu, false)] {
         state(&vm);
-        vm.clear(next).unwrap();
+        vm.clear(&next.name()).unwrap();
         assert_eq!(vm.serial_log().exists(), is_kept);
     }
 }

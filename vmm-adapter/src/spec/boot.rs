@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::{CMDLINE_BYTES_MAX, SpecError, VolumeSpec, check_path, invalid};
+use crate::{Firmware, VmmKind};
 
 /// What a VM boots: a kernel, or else its first volume by means of a firmware.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -42,24 +43,16 @@ pub struct Boot {
     pub firmware: Option<Firmware>,
 }
 
-/// Firmware images by VMM.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Firmware {
-    /// For Cloud Hypervisor.
-    #[serde(default, rename = "cloud-hypervisor", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub cloud_hypervisor: Option<PathBuf>,
-    /// For QEMU.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub qemu: Option<PathBuf>,
-}
-
 impl Boot {
     /// Whether the kernel is the program's own small guest.
     pub(crate) fn is_built_in(&self) -> bool {
         self.kernel.as_deref() == Some(Path::new(crate::guest::BUILT_IN))
+    }
+
+    /// The image in `firmware` for a kind of VMM.
+    pub(crate) fn firmware_for(&self, kind: Option<VmmKind>) -> Option<&PathBuf> {
+        let mut images = self.firmware.iter().flat_map(Firmware::images);
+        images.find_map(|(of, path)| (Some(of) == kind).then_some(path))
     }
 
     /// The position in `order` of a device of this kind and name.
@@ -120,29 +113,20 @@ impl Boot {
                     "`initramfs` and `cmdline` need `kernel`; leave them out with `firmware`",
                 ));
             }
-            (
-                None,
-                Some(Firmware {
-                    cloud_hypervisor: None,
-                    qemu: None,
-                }),
-            ) => {
+            (None, Some(firmware)) if firmware.images().next().is_none() => {
+                let kinds = VmmKind::ALL.map(|kind| format!("`{kind}`")).join(", ");
                 return Err(invalid(
                     "boot.firmware",
-                    "no image; give `cloud-hypervisor`, `qemu` or both",
+                    format!("no image; give {kinds} or both"),
                 ));
             }
             _ => {}
         }
-        let image =
-            |vmm: fn(&Firmware) -> &Option<PathBuf>| self.firmware.as_ref().and_then(|f| vmm(f).as_ref());
-        for (field, path) in [
-            ("boot.kernel", self.kernel.as_ref()),
-            ("boot.initramfs", self.initramfs.as_ref()),
-            ("boot.firmware.cloud-hypervisor", image(|f| &f.cloud_hypervisor)),
-            ("boot.firmware.qemu", image(|f| &f.qemu)),
-        ] {
-            path.map_or(Ok(()), |path| check_path(field, path))?;
+        for (field, path) in [("boot.kernel", &self.kernel), ("boot.initramfs", &self.initramfs)] {
+            path.iter().try_for_each(|path| check_path(field, path))?;
+        }
+        for (kind, path) in self.firmware.iter().flat_map(Firmware::images) {
+            check_path(&format!("boot.firmware.{kind}"), path)?;
         }
         match &self.cmdline {
             Some(text) if text.len() > CMDLINE_BYTES_MAX || text.contains(['\0', '\n']) => Err(invalid(

@@ -74,6 +74,11 @@ impl Machine {
         *self == Machine::default()
     }
 
+    /// Whether a key is set that nodes know only from control format 26 on.
+    pub fn has_new_keys(&self) -> bool {
+        false
+    }
+
     /// Whether a text is a UUID.
     pub fn is_uuid(text: &str) -> bool {
         text.split('-').map(str::len).eq([8, 4, 4, 4, 12])

@@ -1,6 +1,7 @@
 //! Tests which specifications are accepted, what the errors say, and that no input causes a panic.
 
 use super::*;
+use crate::fuzz_spec;
 
 const FULL: &str = r#"
 name = "web-1"

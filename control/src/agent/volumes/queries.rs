@@ -67,6 +67,16 @@ impl Volumes {
         export.is_some_and(Export::connected)
     }
 
+    /// The volumes that are being served, and have no client.
+    pub(crate) fn unconnected(&self) -> BTreeSet<String> {
+        let is_free = |export: &Export| !export.connected();
+        let free = self
+            .attachments
+            .iter()
+            .filter(|one| one.export.as_ref().is_some_and(is_free));
+        free.map(|attachment| attachment.name.clone()).collect()
+    }
+
     /// The socket of a volume, if the volume is being served with the access that its VM asks for.
     pub(crate) fn socket(&self, name: &str) -> Option<PathBuf> {
         let attachment = self.attachments.find(name)?;

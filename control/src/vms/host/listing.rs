@@ -3,20 +3,24 @@
 //! A node does that every two seconds, and a question would wake each VMM. So a VMM that was well is *quiet*: it is asked again only
 //! when its log changes, or when the node has done something to it.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use unibody_client::definition::Definition;
 use unibody_client::text::chain;
 use unibody_client::vm_control::GuestReport;
-use unibody_vmm_adapter::{Accel, Phase, VmSpec, VmState, Vmm, VmmKind, secure_firmware};
+use unibody_vmm_adapter::{Accel, Feature, Phase, VmSpec, VmState, Vmm, secure_firmware};
 
-use super::{Host, lock, lost_disks, memory};
+use super::{Host, lock, memory, say_lost};
 use crate::vm_host::VmHost;
 
 /// A quiet VMM is asked after this time all the same. Its log cannot grow on a full disk.
 const QUIET_MAX: Duration = Duration::from_secs(600);
+
+/// A VMM without reconnection has lost a disk whose socket has had no client for so long. It may connect to its disks one by one.
+const CONNECT_TIME: Duration = Duration::from_secs(1);
 
 /// The result of a listing, besides the names of the VMs that run.
 #[derive(Default)]
@@ -56,8 +60,13 @@ impl Host {
                 .filter(|name| self.pid(name).is_some())
                 .for_each(|name| _ = self.services.resume(name));
         }
+        let unconnected = LazyCell::new(|| self.unconnected());
+        let has_its_disks = |Quiet { state, spec, .. }: &Quiet| {
+            state.vmm.has(Feature::Reconnect)
+                || spec.volumes.iter().all(|disk| !unconnected.contains(&disk.name))
+        };
         for name in &kept {
-            let state = match self.still_quiet(name) {
+            let state = match self.still_quiet(name).filter(|quiet| has_its_disks(quiet)) {
                 Some(quiet) => {
                     self.root.bound_logs(&quiet.spec);
                     listed.guests.insert(name.clone(), Arc::clone(&quiet));
@@ -120,11 +129,12 @@ impl Host {
             let Definition { vmm, spec } = Definition::parse(definition).ok()?;
             (*compared, *pending) = (definition.to_owned(), spec.pending(&guest.spec));
             pending.extend(
-                vmm.is_some_and(|vmm| vmm != guest.state.vmm)
+                vmm.is_some_and(|vmm| vmm != guest.state.vmm.name())
                     .then(|| "vmm".to_owned()),
             );
         }
-        let addresses = guest.spec.agent.then(|| self.agents.addresses(name));
+        let has_port = guest.spec.agent && guest.state.vmm.has(Feature::Agent);
+        let addresses = has_port.then(|| self.agents.addresses(name));
         Some(GuestReport {
             pending: pending.clone(),
             agent: addresses.as_ref().map(Option::is_some),
@@ -178,7 +188,7 @@ impl Host {
             // The VM may be running. The error does not affect the listing of other VMs.
             Err(_) => return true,
         };
-        let (vmm, cpu_percent) = (state.vmm.adapter(self.root.clone()), self.cpu_limit(name));
+        let (vmm, cpu_percent) = (state.vmm.clone().adapter(self.root.clone()), self.cpu_limit(name));
         let (is_starting, pid) = (self.services.is_starting(name), state.process.pid);
         // The `Quiet` entry is made first, so that any later change of the VM removes the entry or no longer matches it.
         let quiet = self.root.spec(name).ok().map(|spec| {
@@ -218,7 +228,7 @@ impl Host {
         let is_well = matches!(phase, Ok(Phase::Running | Phase::Paused | Phase::Asleep))
             && !is_starting
             && trouble.is_none()
-            && !(vmm.kind() == VmmKind::CloudHypervisor && self.root.has_suspicious_log(name));
+            && !vmm.may_lose_volumes(name);
         if !is_well {
             self.disturb(name);
         }
@@ -251,17 +261,45 @@ impl Host {
         outcome
     }
 
-    /// Kills a highly available VM that has lost a disk, so that it is started again. Of any other VM that has, it
-    /// returns the trouble.
+    /// The volumes that this node serves, and that have no client.
+    fn unconnected(&self) -> BTreeSet<String> {
+        self.node
+            .volumes
+            .get()
+            .map(|volumes| volumes.unconnected())
+            .unwrap_or_default()
+    }
+
+    /// The disks of a VM whose connections have closed.
+    fn closed_disks(&self, name: &str) -> Vec<String> {
+        let disks = self.spec(name).map(|spec| spec.volumes).unwrap_or_default();
+        let mut closed = Vec::from_iter(disks.into_iter().map(|disk| disk.name));
+        for pause in [Duration::ZERO, CONNECT_TIME] {
+            if !closed.is_empty() {
+                std::thread::sleep(pause);
+                let unconnected = self.unconnected();
+                closed.retain(|disk| unconnected.contains(disk));
+            }
+        }
+        closed
+    }
+
+    /// Kills a VM that has lost a disk, so that it is started again, if it is highly available or its VMM never reconnects. Of any
+    /// other VM that has, it returns the trouble.
     fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool) -> Option<String> {
-        let pid = self.pid(name);
-        let lost = lost_disks(vmm, name)?;
+        let (pid, reconnects) = (self.pid(name), vmm.profile().has(Feature::Reconnect));
+        let lost = match reconnects {
+            true => vmm.lost_volumes(name),
+            false => self.closed_disks(name),
+        };
+        let lost = say_lost(vmm, name, &lost)?;
         // The search takes time, in which the VM may have been restarted.
         if self.services.is_starting(name) || self.is_moving(name) || self.pid(name) != pid {
             return None;
         }
         self.will_restart(name, Duration::ZERO);
-        let is_killed = !is_paused && self.spec(name).is_ok_and(|spec| spec.ha) && vmm.kill(name).is_ok();
+        let is_killed =
+            !is_paused && self.spec(name).is_ok_and(|spec| spec.ha || !reconnects) && vmm.kill(name).is_ok();
         let text = match is_killed {
             true => format!("{lost}; it is restarted"),
             false => format!("{lost}: restart it with `unibody vm reboot {name} --timeout 0`"),

@@ -1,7 +1,7 @@
 //! Runs the VMs of a cluster's node, by the VMMs of this machine.
 //!
 //! A definition has what `unibody vm start` reads from a file, except for the sockets of volumes: they differ from node
-//! to node. `vmm` chooses the VMM; without it the first installed one is used.
+//! to node. `vmm` chooses the VMM; without it the first built-in one that can run the VM is used.
 
 mod agents;
 mod drives;
@@ -34,7 +34,7 @@ use unibody_client::vm_control::{GuestReport, VmAct, VmChange, VmNeeds};
 use unibody_vmm_adapter::migration::Frozen;
 use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
-    Phase, RuntimeRoot, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
+    Feature, Phase, RuntimeRoot, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
 };
 pub use worker::needs_bios;
 
@@ -149,7 +149,7 @@ impl Host {
             accel: Some(state.accel),
             confinement: Some(state.confinement),
         };
-        Ok(serde_json::json!({ "vmm": state.vmm, "status": status }))
+        Ok(serde_json::json!({ "vmm": state.vmm.name(), "status": status }))
     }
 
     /// The file with the notices of a VM's last start, one in each line.
@@ -207,23 +207,32 @@ impl Host {
 
 /// The VMMs that can be used on this machine, and why the others cannot.
 pub fn vmms(root: &RuntimeRoot) -> serde_json::Value {
-    let say = |kind: VmmKind| match kind.adapter(root.clone()).probe() {
+    let say = |(name, vmm): (String, Result<Box<dyn Vmm>, _>)| match vmm.and_then(|vmm| vmm.probe()) {
         Ok(probe) => serde_json::json!(probe),
-        Err(error) => serde_json::json!({ "vmm": kind, "error": chain(&error) }),
+        Err(error) => serde_json::json!({ "vmm": name, "error": chain(&error) }),
     };
-    VmmKind::ALL.into_iter().map(say).collect()
+    root.vmms().into_iter().map(say).collect()
 }
 
 /// Says which disks a running VM has lost, if any.
 pub fn lost_disks(vmm: &dyn Vmm, name: &str) -> Option<String> {
-    let (kind, lost) = (vmm.kind(), vmm.lost_volumes(name).join(", "));
+    say_lost(vmm, name, &vmm.lost_volumes(name))
+}
+
+fn say_lost(vmm: &dyn Vmm, name: &str, volumes: &[String]) -> Option<String> {
+    let (vmm, lost) = (vmm.name(), volumes.join(", "));
     (!lost.is_empty())
-        .then(|| format!("VM {name} has lost its disk {lost}, to which {kind} does not connect again"))
+        .then(|| format!("VM {name} has lost its disk {lost}, to which {vmm} does not connect again"))
+}
+
+/// A notice of what a VM does without under a VMM.
+pub fn lacks_under(vmm: &dyn Vmm, spec: &VmSpec) -> Option<String> {
+    spec.lacks_under(&vmm.name(), vmm.profile().features())
 }
 
 /// The state of a VM's process.
 pub fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
-    Ok(serde_json::json!({ "vmm": vmm.kind(), "status": vmm.status(name)? }))
+    Ok(serde_json::json!({ "vmm": vmm.name(), "status": vmm.status(name)? }))
 }
 
 /// Whether a disk of a VM is read-only, if the VM has it.
@@ -303,9 +312,9 @@ impl VmHost for Host {
         self.try_stop(&spec.name, Duration::ZERO, &AtomicBool::new(false))
             .map_err(|error| chain(&error))?;
         let (adapter, notice) = match vmm {
-            Some(kind) => (kind.adapter(self.root.clone()), None),
+            Some(name) => (self.root.vmm(&name).map_err(|error| chain(&error))?, None),
             None => choose(&self.root, &spec, worker::needs_bios)
-                .ok_or("neither Cloud Hypervisor nor QEMU can be used on this node: see `unibody vm vmms`")?,
+                .ok_or("no VMM can be used on this node: see `unibody vm vmms`")?,
         };
         // If the note stays, the next listing reports that.
         std::fs::remove_file(self.agents.note(&spec.name)).ok();
@@ -317,7 +326,7 @@ impl VmHost for Host {
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
-            for notice in notices {
+            for notice in notices.into_iter().chain(lacks_under(&*adapter, &spec)) {
                 tracing::warn!(vm = spec.name, "VM {}: {notice}", spec.name);
             }
             Ok(())
@@ -431,15 +440,14 @@ impl VmHost for Host {
                 process["volumes"] = volumes.collect();
                 process["cdroms"] = self.spec(name)?.cdroms.into();
                 let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
-                process["notices"] = notices.lines().collect();
+                let lacks = lacks_under(&*vmm, &self.spec(name)?);
+                process["notices"] = notices.lines().chain(lacks.as_deref()).collect();
                 return Ok(process);
             }
             VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),
             VmAct::CheckVmm { vmm } => {
-                let checked = vmm
-                    .parse::<VmmKind>()?
-                    .adapter(self.root.clone())
-                    .check(&self.spec(name)?);
+                let spec = self.spec(name)?;
+                let checked = self.root.vmm(&vmm.parse()?).and_then(|to| to.rehearse(&spec));
                 return Ok(checked.err().map(|error| chain(&error)).into());
             }
             VmAct::Kill => vmm.kill(name).map(drop),
@@ -518,11 +526,8 @@ impl VmHost for Host {
             return vec![why];
         }
         let mut errors = Vec::new();
-        for kind in VmmKind::ALL
-            .into_iter()
-            .filter(|kind| vmm.is_none_or(|vmm| vmm == *kind))
-        {
-            match kind.adapter(self.root.clone()).check(&spec) {
+        for name in vmm.map_or(VmmKind::ALL.map(VmmKind::name).into(), |name| vec![name]) {
+            match self.root.vmm(&name).and_then(|vmm| vmm.check(&spec)) {
                 Ok(()) => return Vec::new(),
                 Err(error) => errors.push(error),
             }
@@ -538,13 +543,15 @@ impl VmHost for Host {
     }
 
     fn vnc(&self, name: &str) -> Result<PathBuf, String> {
-        match self.find(name)?.map(|vmm| vmm.kind()) {
+        match self.find(name)? {
             None => Err(format!("VM {name} does not run: see `unibody vm status {name}`")),
-            Some(VmmKind::CloudHypervisor) => Err(format!(
-                "VM {name} runs under Cloud Hypervisor, which has no display: use `unibody vm swap {name} --to qemu`"
+            Some(vmm) if !vmm.profile().has(Feature::Display) => Err(format!(
+                "VM {name} runs under {}, which has no display: use `unibody vm swap {name} --to {}`",
+                vmm.name(),
+                VmmKind::with(Feature::Display)
             )),
-            Some(VmmKind::Qemu) if self.spec(name)?.display => Ok(self.root.vnc_socket(name)),
-            Some(VmmKind::Qemu) => Err(format!(
+            Some(_) if self.spec(name)?.display => Ok(self.root.vnc_socket(name)),
+            Some(_) => Err(format!(
                 "VM {name} has no display: set `display = true` in its definition, and start it again"
             )),
         }

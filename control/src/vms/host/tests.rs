@@ -125,7 +125,7 @@ fn a_definition_says_what_a_vm_needs() {
         ("web1", 1 << 30, vec!["root".to_owned()])
     );
     let Definition { vmm, .. } = serde_json::from_str(&definition).unwrap();
-    assert_eq!(vmm, Some(VmmKind::Qemu));
+    assert_eq!(vmm, Some(VmmKind::Qemu.name()));
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn the_vmm_of_choice_goes_before_the_one_in_the_file() {
     let file = dir.path().join("vm.toml");
     std::fs::write(&file, format!("vmm = \"cloud-hypervisor\"\n{TEXT}")).unwrap();
     for (chosen, wanted) in [
-        (None, VmmKind::CloudHypervisor),
-        (Some(VmmKind::Qemu), VmmKind::Qemu),
+        (None, VmmKind::CloudHypervisor.name()),
+        (Some(VmmKind::Qemu.name()), VmmKind::Qemu.name()),
     ] {
         let (name, text) = unibody_client::definition::from_file(&file, chosen).unwrap();
         let (needs, kept) = host().check(&text).unwrap();
@@ -195,8 +195,15 @@ fn a_definition_keeps_what_is_changed_about_a_vm() {
         .unwrap();
     assert_eq!(needs.volumes, ["data"]);
     let Definition { vmm, spec } = serde_json::from_str(&definition).unwrap();
-    assert_eq!((vmm, spec.volumes[0].readonly), (Some(VmmKind::Qemu), true));
-    assert!(host().amend(&definition, &VmChange::Vmm("xen".into())).is_err());
+    assert_eq!(
+        (vmm, spec.volumes[0].readonly),
+        (Some(VmmKind::Qemu.name()), true)
+    );
+    assert!(
+        host()
+            .amend(&definition, &VmChange::Vmm("/bin/xen".into()))
+            .is_err()
+    );
 }
 
 #[test]

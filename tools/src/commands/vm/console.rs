@@ -60,7 +60,7 @@ impl Drop for Raw {
 /// Opens the console of a local VM that is not part of a cluster.
 pub(crate) fn here(root: &RuntimeRoot, name: &str) -> Result<()> {
     let line = unibody_vmm_adapter::console(root, name).with_context(|| {
-        format!("the console of VM {name} can not be reached: check that the VM runs. Under Cloud Hypervisor, a VM with `serial_log` has no console")
+        format!("the console of VM {name} can not be reached: check that the VM runs. Under some VMMs, a VM with `serial_log` has no console")
     })?;
     eprintln!("{HINT}");
     let _raw = Raw::begin()?;

@@ -23,7 +23,7 @@ use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Bus, CDROMS_MAX, Machine, Memory, NETWORKS_MAX, NetworkSpec, NicModel, Publish,
     VmSpec, VolumeSpec,
 };
-use unibody_vmm_adapter::{CloudInit, VmmKind};
+use unibody_vmm_adapter::{CloudInit, Feature, VmmKind, VmmName};
 
 use crate::commands::detach::DetachArgs;
 use crate::commands::layout::LayoutArgs;
@@ -118,9 +118,9 @@ pub(crate) struct CreateArgs {
     /// Connect it to this tap device, which must exist on the node that runs it. Several can be given.
     #[arg(long)]
     tap: Vec<String>,
-    /// cloud-hypervisor or qemu [default: the first of these that its node has and that can boot it].
+    /// One of `vm vmms` [default: the first built-in one that its node has and that can boot it].
     #[arg(long)]
-    vmm: Option<VmmKind>,
+    vmm: Option<VmmName>,
     /// Create it without starting it.
     #[arg(long)]
     no_start: bool,
@@ -155,9 +155,18 @@ impl CreateArgs {
 
     /// The VM's specification. Its defaults are those that all nodes of a cluster with this format know.
     fn spec(&self, format: u32, caller: &Caller) -> Result<VmSpec> {
-        let needs_qemu = !self.iso.is_empty() || self.accelerator == Accelerator::Tcg;
-        if needs_qemu && self.vmm == Some(VmmKind::CloudHypervisor) {
-            bail!("--iso and --accelerator tcg need QEMU: leave out --vmm cloud-hypervisor");
+        let vmm_without = |feature| self.vmm.as_ref().filter(|vmm| vmm.is_known_to_lack(feature));
+        for (flag, feature, is_given) in [
+            ("--iso", Feature::Cdrom, !self.iso.is_empty()),
+            (
+                "--accelerator tcg",
+                Feature::Emulation,
+                self.accelerator == Accelerator::Tcg,
+            ),
+        ] {
+            if let Some(vmm) = vmm_without(feature).filter(|_| is_given) {
+                bail!("{flag} needs {}: leave out --vmm {vmm}", VmmKind::with(feature));
+            }
         }
         if self.iso.len() > CDROMS_MAX {
             bail!("--iso can be given {CDROMS_MAX} times at most");
@@ -191,7 +200,7 @@ impl CreateArgs {
             password,
             user_data,
         };
-        let has_defaults = format >= FORMAT_WITH_GUESTS && self.vmm != Some(VmmKind::CloudHypervisor);
+        let has_defaults = format >= FORMAT_WITH_GUESTS && vmm_without(Feature::Agent).is_none();
         let is_windows = has_defaults && self.windows;
         // Windows 11 refuses to install with fewer than 2 CPUs or less than 4 GiB of memory.
         let is_windows_11 = is_windows && self.uefi;
@@ -223,7 +232,7 @@ impl CreateArgs {
             cdrom_drive: has_defaults,
             accelerator: self.accelerator,
             // The installed system may need the BIOS or the display after its CD-ROMs are ejected.
-            vmm: self.vmm.or((!self.iso.is_empty()).then_some(VmmKind::Qemu)),
+            vmm: (self.vmm.clone()).or((!self.iso.is_empty()).then(|| VmmKind::with(Feature::Cdrom).name())),
             ha: !self.no_ha,
             display: true,
             // Windows has no driver for free page reporting.
@@ -288,6 +297,10 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
         mirror: args.mirror,
         layout: args.layout.clone().into(),
     };
+    if let Some(vmm) = args.vmm.as_ref().filter(|vmm| vmm.built_in().is_none()) {
+        job.spec
+            .check_features(vmm, &super::vmms::features(&client, vmm)?)?;
+    }
     // Clones can be made from any machine, so they need not wait for the turn of a task.
     let imports = args
         .image
@@ -415,7 +428,7 @@ mod tests {
         assert!(spec.display && spec.ha && spec.cloud_init.is_none());
         assert_eq!(
             spec.vmm,
-            Some(VmmKind::Qemu),
+            Some(VmmKind::Qemu.name()),
             "also after the CD-ROMs are ejected"
         );
     }
@@ -433,11 +446,8 @@ mod tests {
         );
         let vm = spec("w --iso w.iso --iso drivers.iso --windows --uefi --tpm off").unwrap();
         assert_eq!((vm.volumes[0].bus, vm.boot.tpm), (Bus::Virtio, None));
-        assert_eq!(
-            spec("a --image a.raw --uefi").unwrap().emulated_key(),
-            None,
-            "Cloud Hypervisor can run it"
-        );
+        let (vm, kind) = (spec("a --image a.raw --uefi").unwrap(), VmmKind::CloudHypervisor);
+        vm.check_features(&kind.name(), kind.features()).unwrap();
     }
 
     #[test]

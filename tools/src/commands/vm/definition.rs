@@ -13,7 +13,7 @@ use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::definition::{from_file, spec_of};
 use unibody_client::text::size;
 use unibody_vmm_adapter::spec::{Bus, Memory, NicModel};
-use unibody_vmm_adapter::{USER, VmSpec, VmmKind, check_user_data};
+use unibody_vmm_adapter::{USER, VmSpec, VmmName, check_user_data};
 
 use crate::flags;
 use crate::output::Out;
@@ -38,10 +38,16 @@ pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
 
 /// Defines the VM of a file, and returns its name. If the VM loses volumes, a user at a terminal is asked and a
 /// script is warned, unless `force` is set.
-pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmKind>, force: bool) -> Result<String> {
+pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: bool) -> Result<String> {
     let (name, definition) = from_file(file, vmm)?;
     let new = VmSpec::parse_unplaced(&definition)?;
     let known = client.status()?.vms.into_iter().find(|vm| vm.name == name);
+    // A VM keeps the VMM that it has, even while no node can run it.
+    if let Some(vmm) = new.vmm.as_ref().filter(|vmm| vmm.built_in().is_none())
+        && (known.is_none() || !fetch(client, &name).is_ok_and(|(had, _)| had.vmm == new.vmm))
+    {
+        new.check_features(vmm, &super::vmms::features(client, vmm)?)?;
+    }
     let mut dropped = known.map(|vm| vm.volumes).unwrap_or_default();
     dropped.retain(|volume| !new.volume_names().any(|kept| kept == volume));
     if !dropped.is_empty() && !force {
@@ -273,7 +279,10 @@ fn summary(spec: &VmSpec) -> String {
     row("name", &spec.name);
     row("cpus", &spec.vcpus.to_string());
     row("memory", &size(spec.memory.0));
-    row("vmm", &spec.vmm.map_or("any".to_owned(), |vmm| vmm.to_string()));
+    row(
+        "vmm",
+        &spec.vmm.as_ref().map_or("any".to_owned(), |vmm| vmm.to_string()),
+    );
     match (&spec.boot.kernel, &spec.boot.variables) {
         (Some(kernel), _) => row("boot", &kernel.to_string_lossy()),
         (_, Some(volume)) => row("boot", &format!("UEFI, variables in {volume}")),

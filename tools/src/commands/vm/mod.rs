@@ -1,4 +1,4 @@
-//! `unibody vm`: manages VMs under Cloud Hypervisor or QEMU, on this machine or in a cluster. A cluster keeps the
+//! `unibody vm`: manages VMs, on this machine or in a cluster. A cluster keeps the
 //! definitions and chooses the nodes.
 
 mod console;
@@ -9,6 +9,7 @@ mod media;
 mod moves;
 mod remote;
 mod state;
+mod vmms;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,10 +17,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use create::{CreateArgs, create};
-use serde_json::{Value, json};
+use serde_json::json;
 pub(super) use state::until_started;
 use state::{process_text, until, until_under};
-use unibody_client::local_request::LocalRequest;
 use unibody_client::tasks::VmDeletion;
 use unibody_client::vm_control::VmVolume;
 use unibody_client::{Client, Target, segment, text};
@@ -30,7 +30,7 @@ use unibody_jobs::vm::delete::{self, Deleted};
 use unibody_jobs::vm::kills::Kills;
 use unibody_state::is_name;
 use unibody_vmm_adapter::{
-    RuntimeRoot, Stopped, VmSpec, VmStatus, Vmm, VmmKind, VolumeSpec, choose, find, swap,
+    RuntimeRoot, Stopped, VmSpec, VmStatus, Vmm, VmmName, VolumeSpec, choose, find, swap,
 };
 
 use super::volume::CloneArgs;
@@ -105,9 +105,9 @@ enum VmCommand {
     Start {
         /// A file with its specification (TOML). In a cluster also the name of a VM that is defined already.
         spec: PathBuf,
-        /// cloud-hypervisor or qemu [default: as in its specification, otherwise the first of these that is installed].
+        /// One of `vm vmms` [default: as in its specification, otherwise the first built-in one that can run it].
         #[arg(long)]
-        vmm: Option<VmmKind>,
+        vmm: Option<VmmName>,
         /// In a cluster: the node that is to run it [default: one that has room].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
@@ -119,10 +119,9 @@ enum VmCommand {
     Define {
         /// A file with its specification (TOML), without sockets of volumes.
         spec: PathBuf,
-        /// cloud-hypervisor or qemu [default: as in its specification, otherwise the first of these that is installed
-        /// on its node].
+        /// One of `vm vmms` [default: as in its specification, otherwise the first built-in one that can run it].
         #[arg(long)]
-        vmm: Option<VmmKind>,
+        vmm: Option<VmmName>,
         /// Do not ask if the new definition removes volumes from the VM.
         #[arg(long)]
         force: bool,
@@ -213,19 +212,19 @@ enum VmCommand {
         #[command(flatten)]
         guest: GuestTimeout,
     },
-    /// Run a VM under another VMM: shut it down, and start it again with the same volumes.
+    /// Run a VM under another VMM: shut it down, and start it again with the same volumes. Says first what it will lack there.
     Swap {
         /// Its name.
         name: String,
-        /// cloud-hypervisor or qemu.
+        /// One of `vm vmms`.
         #[arg(long)]
-        to: VmmKind,
+        to: VmmName,
         #[command(flatten)]
         guest: GuestTimeout,
     },
-    /// List the installed VMMs and how they would run guests.
+    /// List the VMMs with their versions, features and confinement. Root adds one by a file in /etc/unibody/vmms.
     Vmms {
-        /// In a cluster: the node whose VMMs are listed [default: the node that the command talks to].
+        /// In a cluster: the only node whose VMMs are listed [default: all; with --json the node that the command talks to].
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
     },
@@ -323,7 +322,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         VmCommand::Worker(task) => worker::run(task)?,
         VmCommand::Start { spec, vmm, .. } => start(root, read_spec(&spec)?, vmm, out)?,
         VmCommand::Show { name, toml } => {
-            let vmm = Some(vmm_of(root, &name)?.kind());
+            let vmm = Some(vmm_of(root, &name)?.name());
             let spec = root.spec(&name)?;
             definition::show(&VmSpec { vmm, ..spec }, &[], toml, out)?;
         }
@@ -358,6 +357,10 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             let vmm = vmm_of(root, &name)?;
             let mut process = host::process(&*vmm, &name)?;
             let mut text = process_text(&name, &process);
+            if let Some(lacks) = host::lacks_under(&*vmm, &root.spec(&name)?) {
+                text += &format!("\n{lacks}");
+                process["notices"] = json!([lacks]);
+            }
             if let Some(lost) = host::lost_disks(&*vmm, &name) {
                 text += &format!("\n{lost}: restart it with `unibody vm reboot {name} --timeout 0`");
                 process["error"] = lost.into();
@@ -401,12 +404,13 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
         }
         VmCommand::Swap { name, to, guest } => {
             let from = vmm_of(root, &name)?;
-            if from.kind() == to {
+            if from.name() == to {
                 bail!("{name} runs under {to} already");
             }
             // The present specification: volumes may have been added and removed since the start.
             let spec = root.spec(&name)?;
-            let to_vmm = to.adapter(root.clone());
+            let to_vmm = root.vmm(&to)?;
+            output::warn(host::lacks_under(&*to_vmm, &spec).as_slice());
             let (stopped, started) = swap(&spec, &*from, &*to_vmm, guest.timeout())?;
             output::warn(&started.notices);
             let outcome = guest.outcome(stopped == Stopped::Killed);
@@ -415,7 +419,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
                 &json!({ "vm": name, "vmm": to, "stopped": stopped, "started": started }),
             )?;
         }
-        VmCommand::Vmms { on: None } => vmms(&host::vmms(root), out)?,
+        VmCommand::Vmms { on: None } => vmms::here(&host::vmms(root), out)?,
     }
     Ok(())
 }
@@ -549,13 +553,14 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             out.done("", &json!({ "vm": name, "removed": volume }))?;
         }
         VmCommand::Swap { name, to, guest } => {
+            output::warn(vmms::will_lack(&client, &name, &to)?.as_slice());
             let kills = Kills::watch(&client, &name)?;
             client.swap_vm(&name, to.to_string(), guest.timeout)?;
             let killed = kills.was_killed();
             if killed {
                 eprintln!("unibody: VM {name} was {}", guest.outcome(killed));
             }
-            let detail = until_under(&client, &name, to)?;
+            let detail = until_under(&client, &name, &to)?;
             let text = match &detail.summary.node {
                 Some(node) => format!("{name}: runs under {to} on {node}"),
                 None => format!("{name}: will run under {to}"),
@@ -565,7 +570,7 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
                 &json!({ "vm": name, "vmm": to, "node": detail.summary.node, "killed": killed }),
             )?;
         }
-        VmCommand::Vmms { on } => vmms(&client.command(on.as_deref(), &LocalRequest::Vmms)?, out)?,
+        VmCommand::Vmms { on } => vmms::in_cluster(&client, on.as_deref(), out)?,
     }
     Ok(())
 }
@@ -602,26 +607,27 @@ fn delete(client: &Client, job: &VmDeletion, out: Out) -> Result<()> {
     )
 }
 
-fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmKind>, out: Out) -> Result<()> {
+fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmName>, out: Out) -> Result<()> {
     // The kept specification does not name the VMM, since the VM can be swapped to another.
     let named = spec.vmm.take();
     if let Some(key) = spec.cluster_key() {
         bail!("`{key}` works only in a cluster: leave it out, or name a node with --node-dir or --api");
     }
     let (adapter, notice) = match vmm.or(named) {
-        Some(kind) => (kind.adapter(root.clone()), None),
-        None => choose(root, &spec, host::needs_bios).context(
-            "neither Cloud Hypervisor nor QEMU can be used: install one, or name one with --vmm to see why it can not be used",
-        )?,
+        Some(name) => (root.vmm(&name)?, None),
+        None => choose(root, &spec, host::needs_bios)
+            .context("no VMM can be used: see `unibody vm vmms`, and install one")?,
     };
     if find(root, &spec.name)?.is_some() {
         bail!("{} is running already", spec.name);
     }
     definition::warn_of_first_boot(&spec);
     let mut started = adapter.start(&spec)?;
-    started.notices.extend(notice);
+    started
+        .notices
+        .extend(notice.into_iter().chain(host::lacks_under(&*adapter, &spec)));
     output::warn(&started.notices);
-    let (name, kind) = (&spec.name, adapter.kind());
+    let (name, kind) = (&spec.name, adapter.name());
     let text = format!("{name}: started under {kind} ({:?})", started.accel);
     out.done(&text, &json!({ "vm": name, "vmm": kind, "started": started }))
 }
@@ -630,32 +636,13 @@ fn list(root: &RuntimeRoot, out: Out) -> Result<()> {
     let mut all = Vec::new();
     for name in root.names()? {
         if let Some(vmm) = find(root, &name)? {
-            all.push((vmm.kind(), vmm.status(&name)?));
+            all.push((vmm.name(), vmm.status(&name)?));
         }
     }
-    let value = |(kind, status): &(VmmKind, VmStatus)| json!({ "vmm": kind, "status": status });
+    let value = |(kind, status): &(VmmName, VmStatus)| json!({ "vmm": kind, "status": status });
     let text: Vec<_> = all
         .iter()
         .map(|(kind, status)| format!("{}  {kind}  {:?}", status.name, status.phase))
         .collect();
     out.done(&text.join("\n"), &all.iter().map(value).collect())
-}
-
-fn vmms(found: &Value, out: Out) -> Result<()> {
-    let line = |vmm: &Value| {
-        let text = |key: &str| vmm[key].as_str().unwrap_or_default().to_owned();
-        match vmm["error"].as_str() {
-            Some(error) => format!("{}: {error}", text("vmm")),
-            None => format!(
-                "{}: {} ({}); {}: {}",
-                text("vmm"),
-                text("version"),
-                text("binary"),
-                text("accel"),
-                text("accel_reason")
-            ),
-        }
-    };
-    let lines: Vec<_> = found.as_array().into_iter().flatten().map(line).collect();
-    out.done(&lines.join("\n"), found)
 }

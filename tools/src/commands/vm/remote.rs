@@ -138,7 +138,7 @@ pub(crate) fn vnc_here(root: &RuntimeRoot, args: &VncArgs, out: Out) -> Result<(
     serve_screen(args, out, |name| {
         UnixStream::connect(root.vnc_socket(name)).with_context(|| {
             format!(
-                "the screen of VM {name} can not be reached: it has to run under QEMU, with `display = true`"
+                "the screen of VM {name} can not be reached: it needs `display = true`, and a VMM with a display"
             )
         })
     })

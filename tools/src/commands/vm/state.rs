@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use unibody_client::Client;
 use unibody_client::api::{VmDetail, VmSummary};
-use unibody_vmm_adapter::{Phase, VmmKind};
+use unibody_vmm_adapter::{Phase, VmmName};
 
 use super::START;
 use crate::output::{Out, warn};
@@ -161,7 +161,7 @@ pub(super) fn text(detail: &VmDetail) -> String {
 }
 
 /// Waits until a VM runs under the wanted VMM, or is placed on no node.
-pub(super) fn until_under(client: &Client, name: &str, to: VmmKind) -> Result<VmDetail> {
+pub(super) fn until_under(client: &Client, name: &str, to: &VmmName) -> Result<VmDetail> {
     let end = Instant::now() + START;
     loop {
         let detail = client.vm(name)?;

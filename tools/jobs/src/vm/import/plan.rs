@@ -241,7 +241,7 @@ pub(super) fn plan(
     (spec.vcpus, spec.protected, spec.vmm) = (
         vm.cpus.try_into().unwrap_or(u32::MAX),
         vm.is_protected,
-        Some(VmmKind::Qemu),
+        Some(VmmKind::Qemu.name()),
     );
     (spec.display, spec.agent, spec.cdrom_drive) = (true, true, true);
     spec.freeze = !vm.never_freezes;

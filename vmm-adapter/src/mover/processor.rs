@@ -18,13 +18,13 @@ fn guests_use(flag: &str) -> bool {
 
 /// What `/proc/cpuinfo` says.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Processor {
+pub(crate) struct Processor {
     model: String,
     flags: Vec<String>,
 }
 
 impl Processor {
-    pub(super) fn here() -> Self {
+    pub(crate) fn here() -> Self {
         Processor::parse(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
     }
 
@@ -48,7 +48,7 @@ impl Processor {
     }
 
     /// Why a guest that has seen this processor cannot go on with another.
-    pub(super) fn misfit(&self, other: &Processor) -> Option<String> {
+    pub(crate) fn misfit(&self, other: &Processor) -> Option<String> {
         // Earlier releases send all flags.
         let mut used = self.flags.iter().filter(|flag| guests_use(flag));
         let why = match used.find(|flag| !other.flags.contains(flag)) {

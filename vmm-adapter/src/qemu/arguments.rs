@@ -5,10 +5,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::uefi::Flash;
 use crate::jail::Passed;
 use crate::runtime::VmDir;
 use crate::spec::{Bus, CDROMS_MAX, Layout, NicModel, Slot, SpecError, VOLUMES_MAX, check_name};
-use crate::uefi::Flash;
 use crate::{Accel, VmSpec};
 
 /// Number of PCIe root ports that are left empty for volumes added later.

@@ -13,19 +13,18 @@ use cloud_hypervisor_client::apis::DefaultApi;
 use cloud_hypervisor_client::models::{ReceiveMigrationData, SendMigrationData};
 use serde_json::{Value, json};
 
+use super::api::Api;
 use super::messages::{
     COMPLETE_PAUSED, CONFIG, MEMORY, MEMORY_FD, Message, START, STATE, answer_ok, await_ok,
 };
-use super::{
-    BUFFER, Copying, DOWNTIME_MS, Offer, STEP_TIMEOUT, accept, free_socket, pump, seed, unmovable,
+use super::{CloudHypervisor, VERSION_WITH_MOVES, major};
+use crate::mover::{
+    BUFFER, Copying, DOWNTIME_MS, Frozen, Offer, STEP_TIMEOUT, accept, free_socket, pump, seed, unmovable,
     with_timeouts,
 };
-use crate::cloud_hypervisor::{Api, launch};
 use crate::runtime::VmDir;
-use crate::{Phase, Process, RuntimeRoot, VmSpec, VmmError, VmmKind, jail};
+use crate::{Accel, Mover, Phase, Process, VmSpec, Vmm, VmmError, jail};
 
-/// The first version that can leave a guest paused after a move.
-const VERSION_MIN: u32 = 53;
 /// The features with which a disk logs pages: one of virtio, and one of vhost-user.
 const LOG_FEATURES: [(&str, u64); 2] = [("acked_features", 1 << 26), ("acked_protocol_features", 1 << 1)];
 /// Time for the VMM to clean up after a copy that was broken off, and to show that it is not about to end.
@@ -34,13 +33,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Attempts to revive a guest. The last threads of the old VMM may still have the taps.
 const REVIVALS: u32 = 3;
-
-/// A guest without a VMM: the files of its memory, its configuration and the state of its devices.
-pub struct Frozen {
-    messages: Vec<Message>,
-    /// The VMM that was killed, and its connection. Without that it would resume the guest while it ends.
-    vmm: (Process, UnixStream),
-}
 
 fn broken_off(error: io::Error) -> VmmError {
     unmovable(format!(
@@ -56,15 +48,10 @@ fn unexpected(code: impl std::fmt::Display) -> VmmError {
 
 fn check_version(api: &Api<'_>) -> Result<(), VmmError> {
     let version = api.call("vmm.ping", |client| client.vmm_ping_get())?.version;
-    let major = version
-        .trim_start_matches('v')
-        .split('.')
-        .next()
-        .and_then(|major| major.parse().ok());
-    match major >= Some(VERSION_MIN) {
+    match major(&version) >= Some(VERSION_WITH_MOVES) {
         true => Ok(()),
         false => Err(unmovable(format!(
-            "Cloud Hypervisor {version} can not move guests safely: use version {VERSION_MIN} or later"
+            "Cloud Hypervisor {version} can not move guests safely: use version {VERSION_WITH_MOVES} or later"
         ))),
     }
 }
@@ -93,7 +80,7 @@ const SLOTS_MAX: usize = 64;
 /// Begins a copy, and takes the messages up to the configuration, which is not answered yet. A local copy passes the
 /// files of the memory in place of its content. Closing the connection now does the guest no harm.
 fn begin(dir: &VmDir, is_local: bool) -> Result<(UnixStream, Vec<Message>), VmmError> {
-    let (api, process) = (Api::new(dir)?, dir.require(VmmKind::CloudHypervisor)?.process);
+    let (api, process) = (Api::new(dir)?, dir.require_running()?.process);
     let vmm = accept(dir, |url| {
         let request = SendMigrationData {
             local: Some(is_local),
@@ -125,9 +112,10 @@ fn next(vmm: &UnixStream) -> io::Result<Message> {
     answer_ok(vmm).and_then(|()| Message::receive(vmm))
 }
 
-/// Kills a VMM that has sent all.
+/// Kills a VMM that has sent all. `messages` have the files of the guest's memory, and its configuration.
 fn freeze(
-    dir: &VmDir,
+    adapter: &CloudHypervisor,
+    name: &str,
     vmm: UnixStream,
     mut messages: Vec<Message>,
     state: Message,
@@ -135,57 +123,83 @@ fn freeze(
     if state.code != STATE {
         return Err(unexpected(state.code));
     }
-    let (mut api, process) = (Api::new(dir)?, dir.require(VmmKind::CloudHypervisor)?.process);
+    let dir = &adapter.root.vm(name);
+    let (mut api, process) = (Api::new(dir)?, dir.require_running()?.process);
     api.timeout = ANSWER_TIMEOUT;
     // If the guest has rebooted or powered off meanwhile, the VMM finishes the copy all the same, but answers nothing.
     let answer = api.call("vmm.ping", |client| client.vmm_ping_get());
     process.kill().map_err(unmovable)?;
     answer.map_err(|_| unmovable("the guest has rebooted or powered off during the copy"))?;
     messages.push(state);
-    Ok(Frozen {
-        messages,
-        vmm: (process, vmm),
-    })
+    let (adapter, name) = (adapter.clone(), name.to_owned());
+    Ok(Frozen(Box::new(move || {
+        // Without its connection, the VMM would resume the guest while it ends.
+        let _connection = &vmm;
+        process.wait(STEP_TIMEOUT.into());
+        revive(&adapter, &adapter.root.spec(&name)?, &messages)
+    })))
 }
 
-/// Makes sure that the VMM uses the page log. It forgets that when it reconnects, and learns it again only by a revival.
-pub(super) fn prepare(
-    root: &RuntimeRoot,
-    spec: &VmSpec,
-    frozen: &mut Option<Frozen>,
-) -> Result<(), VmmError> {
-    let dir = root.vm(&spec.name);
-    check_version(&Api::new(&dir)?)?;
-    check_libc(dir.require(VmmKind::CloudHypervisor)?.process.pid)?;
-    // A revival needs the program and the files of the VM, which may have gone since its start.
-    VmmKind::CloudHypervisor.adapter(root.clone()).check(spec)?;
-    if next(&begin(&dir, false)?.0).is_ok() {
-        return Ok(());
+impl Mover for CloudHypervisor {
+    /// Makes sure that the VMM uses the page log. It forgets that when it reconnects, and learns it again only by a revival.
+    fn offer(&self, spec: &VmSpec, _: Accel, frozen: &mut Option<Frozen>) -> Result<Value, VmmError> {
+        let dir = self.root.vm(&spec.name);
+        check_version(&Api::new(&dir)?)?;
+        check_libc(dir.require_running()?.process.pid)?;
+        // A revival needs the program and the files of the VM, which may have gone since its start.
+        self.check(spec)?;
+        if next(&begin(&dir, false)?.0).is_err() {
+            let (vmm, messages) = begin(&dir, true)?;
+            let state = next(&vmm).map_err(broken_off)?;
+            frozen.insert(freeze(self, &spec.name, vmm, messages, state)?).0()?;
+            *frozen = None;
+            self.go_on(&spec.name)?;
+        }
+        Ok(Value::Null)
     }
-    let (vmm, messages) = begin(&dir, true)?;
-    let state = next(&vmm).map_err(broken_off)?;
-    revive(root, spec, frozen.insert(freeze(&dir, vmm, messages, state)?))?;
-    *frozen = None;
-    go_on(&dir)
-}
 
-pub(super) fn send(
-    dir: &VmDir,
-    to: &mut dyn Write,
-    copying: &Copying<'_>,
-    frozen: &mut Option<Frozen>,
-) -> Result<(), VmmError> {
-    let (_, local) = begin(dir, true)?;
-    let (vmm, first) = begin(dir, false)?;
-    first
-        .iter()
-        .try_for_each(|message| message.write(to))
-        .map_err(unmovable)?;
-    let (state, sent) = pass_memory(&vmm, to, copying)?;
-    copying.stopped.get_or_init(Instant::now);
-    let last = Message::new(STATE, state.payload.clone());
-    *frozen = Some(freeze(dir, vmm, local, state)?);
-    sent.and_then(|()| last.write(to)).map_err(unmovable)
+    fn send(
+        &self,
+        name: &str,
+        to: &mut dyn Write,
+        copying: &Copying<'_>,
+        frozen: &mut Option<Frozen>,
+    ) -> Result<(), VmmError> {
+        let dir = &self.root.vm(name);
+        let (_, local) = begin(dir, true)?;
+        let (vmm, first) = begin(dir, false)?;
+        first
+            .iter()
+            .try_for_each(|message| message.write(to))
+            .map_err(unmovable)?;
+        let (state, sent) = pass_memory(&vmm, to, copying)?;
+        copying.stopped.get_or_init(Instant::now);
+        let last = Message::new(STATE, state.payload.clone());
+        *frozen = Some(freeze(self, name, vmm, local, state)?);
+        sent.and_then(|()| last.write(to)).map_err(unmovable)
+    }
+
+    fn receive(&self, offer: &Offer, from: &mut dyn Read, on_start: &dyn Fn(u32)) -> Result<(), VmmError> {
+        load(self, &offer.spec, &offer.seed, |process, vmm, here| {
+            on_start(process.pid);
+            loop {
+                let message = Message::read(from)?;
+                feed(vmm, &message, from, here)?;
+                if message.code == STATE {
+                    return Ok(());
+                }
+            }
+        })
+    }
+
+    fn go_on(&self, name: &str) -> Result<(), VmmError> {
+        let dir = self.root.vm(name);
+        let api = Api::new(&dir)?;
+        match api.phase()? {
+            Phase::Running => Ok(()),
+            _ => api.call("vm.resume", |client| client.resume_vm()),
+        }
+    }
 }
 
 /// Passes the memory on. Returns the state of the devices, and whether `to` has taken all before it.
@@ -310,12 +324,13 @@ fn feed(mut vmm: &UnixStream, message: &Message, memory: &mut dyn Read, here: &V
 
 /// Starts a VMM, has `play` feed it all up to the state of the devices, and leaves the guest paused.
 fn load(
-    dir: &VmDir,
+    adapter: &CloudHypervisor,
     spec: &VmSpec,
     seed: &[u8],
     play: impl FnOnce(&Process, &UnixStream, &Value) -> io::Result<()>,
 ) -> Result<(), VmmError> {
-    let loaded = launch(dir, spec, Some(seed), |process, here| {
+    let dir = &adapter.root.vm(&spec.name);
+    let loaded = adapter.launch(dir, spec, Some(seed), |process, here| {
         check_version(&Api::new(dir)?)?;
         let (path, url) = free_socket(dir)?;
         let wait = || {
@@ -339,6 +354,7 @@ fn load(
             });
             if played.is_err() {
                 // The VMM would wait forever for the rest of the migration stream.
+                dir.note_kill(process);
                 process.kill().ok();
             }
             let answer = waiting.join().expect("a request does not panic");
@@ -350,33 +366,12 @@ fn load(
     loaded.map(drop)
 }
 
-pub(super) fn receive(
-    dir: &VmDir,
-    offer: &Offer,
-    from: &mut dyn Read,
-    on_start: &dyn Fn(u32),
-) -> Result<(), VmmError> {
-    load(dir, &offer.spec, &offer.seed, |process, vmm, here| {
-        on_start(process.pid);
-        loop {
-            let message = Message::read(from)?;
-            feed(vmm, &message, from, here)?;
-            if message.code == STATE {
-                return Ok(());
-            }
-        }
-    })
-}
-
 /// Gives a frozen guest a new VMM, and leaves it paused.
-pub(super) fn revive(root: &RuntimeRoot, spec: &VmSpec, frozen: &Frozen) -> Result<(), VmmError> {
-    let dir = root.vm(&spec.name);
-    let seed = seed(&dir, spec)?;
-    frozen.vmm.0.wait(STEP_TIMEOUT.into());
+fn revive(adapter: &CloudHypervisor, spec: &VmSpec, messages: &[Message]) -> Result<(), VmmError> {
+    let seed = seed(&adapter.root.vm(&spec.name), spec)?;
     let attempt = || {
-        load(&dir, spec, &seed, |_, vmm, here| {
-            frozen
-                .messages
+        load(adapter, spec, &seed, |_, vmm, here| {
+            messages
                 .iter()
                 .try_for_each(|message| feed(vmm, message, &mut io::empty(), here))
         })
@@ -389,14 +384,5 @@ pub(super) fn revive(root: &RuntimeRoot, spec: &VmSpec, frozen: &Frozen) -> Resu
     })
 }
 
-pub(super) fn go_on(dir: &VmDir) -> Result<(), VmmError> {
-    let api = Api::new(dir)?;
-    match api.phase()? {
-        Phase::Running => Ok(()),
-        _ => api.call("vm.resume", |client| client.resume_vm()),
-    }
-}
-
 #[cfg(test)]
-#[path = "tests/cloud_hypervisor.rs"]
 mod tests;

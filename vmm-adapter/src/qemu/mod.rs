@@ -9,9 +9,14 @@
 //! while it waits for a guest.
 
 pub(crate) mod agent;
-pub(crate) mod drives;
+mod arguments;
+mod drives;
 mod monitor;
+mod moves;
+pub(crate) mod uefi;
 
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -20,22 +25,22 @@ pub(crate) use monitor::Monitor;
 use serde_json::{Value, json};
 
 use crate::accel::{KvmSigns, open_kvm};
-use crate::binary::Binary;
-use crate::jail::{self, Jail, sockets};
+use crate::binary::{Binary, version};
+use crate::jail::{self, Jail, Needs, sockets};
 use crate::lifecycle::{self, Launch};
 use crate::process::{POLL, Process};
-use crate::qemu_arguments::{
-    Hardware, SPARE_PORTS, arguments, chardev_id, device_id, last_port, parse_version, reconnect,
-};
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
 use crate::{
-    Phase, Probe, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, uefi,
+    Accel, Mover, Phase, Probe, Profile, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind,
+    VmmName, VolumeSpec, backend,
+};
+use arguments::{
+    Hardware, SPARE_PORTS, arguments, chardev_id, device_id, last_port, parse_version, reconnect,
 };
 
-const KIND: VmmKind = VmmKind::Qemu;
+const KIND: VmmName = VmmKind::Qemu.name();
 const BINARY: Binary = Binary {
-    kind: KIND,
     variable: "UNIBODY_QEMU",
     name: "qemu-system-x86_64",
 };
@@ -55,14 +60,16 @@ const EXIT_TRACE: &str = "qemu_system_shutdown_request";
 const STATE_TRACE: &str = "runstate_set";
 
 /// The adapter for QEMU.
-pub struct Qemu {
-    root: RuntimeRoot,
+pub(crate) struct Qemu {
+    pub(crate) root: RuntimeRoot,
+    pub(crate) profile: Profile,
 }
 
 impl Qemu {
-    /// An adapter for the VMs under `root`.
-    pub fn new(root: RuntimeRoot) -> Self {
-        Qemu { root }
+    fn program(&self) -> Result<PathBuf, VmmError> {
+        let program = BINARY.of(&self.profile)?;
+        // Whether its user could open KVM shows at the start.
+        jail::require_no_gaps(&self.root, &self.profile, &program, Accel::Tcg).map(|()| program)
     }
 
     fn with<T>(
@@ -71,34 +78,28 @@ impl Qemu {
         work: impl FnOnce(&mut Monitor<'_>) -> Result<T, VmmError>,
     ) -> Result<T, VmmError> {
         let dir = self.root.vm(name);
-        dir.require(KIND)?;
+        dir.require(&self.name())?;
         work(&mut Monitor::connect(&dir)?)
     }
 }
 
 impl Vmm for Qemu {
-    fn kind(&self) -> VmmKind {
-        KIND
+    fn profile(&self) -> &Profile {
+        &self.profile
     }
 
     fn probe(&self) -> Result<Probe, VmmError> {
-        let binary = BINARY.find()?;
-        let version = BINARY.version(&binary)?;
-        let (accel, accel_reason) = crate::auto_accelerator();
-        Ok(Probe {
-            vmm: KIND,
-            binary,
-            version,
-            accel,
-            accel_reason,
-        })
+        let (binary, accel) = (self.program()?, crate::auto_accelerator());
+        let version = version(&self.profile, &binary)?;
+        let gaps = jail::expected_gaps(&self.root, &self.profile, &binary, accel.0, true);
+        Ok(Probe::new(&self.profile, binary, version, accel, gaps))
     }
 
     fn check(&self, spec: &VmSpec) -> Result<(), VmmError> {
-        BINARY.find()?;
+        self.program()?;
         if spec.accelerator == Accelerator::Kvm && open_kvm().is_err() {
             let chosen = KvmSigns::read().choose(spec.accelerator);
-            chosen.map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
+            chosen.map_err(|problem| self.profile.unsupported(problem))?;
         }
         uefi::of(spec)?;
         spec.boot
@@ -109,24 +110,24 @@ impl Vmm for Qemu {
         if spec.networks.iter().any(|nic| nic.vhost) {
             jail::tap::open_vhost()?;
         }
-        lifecycle::check_machine(KIND, spec)
+        lifecycle::check_machine(&self.profile, spec)
     }
 
     fn start(&self, spec: &VmSpec) -> Result<Started, VmmError> {
         spec.check()?;
-        BINARY.find()?;
+        let program = Program::of(self)?;
         let (accel, notice) = KvmSigns::read()
             .choose(spec.accelerator)
-            .map_err(|problem| VmmError::Unsupported { kind: KIND, problem })?;
+            .map_err(|problem| self.profile.unsupported(problem))?;
         let dir = self.root.vm(&spec.name);
         let launch = Launch {
             dir: &dir,
-            kind: KIND,
+            profile: &self.profile,
             spec,
             accel,
             seed: None,
         };
-        let process = Program::find()?.run(&launch, None, |process| start_guest(&dir, process))?;
+        let process = program.run(&launch, None, |process| start_guest(&dir, process))?;
         let keys =
             (spec.boot.secure && spec.machine.windows).then(|| uefi::outdated_keys(&dir.uefi_variables()));
         Ok(Started {
@@ -137,7 +138,7 @@ impl Vmm for Qemu {
     }
 
     fn stop(&self, name: &str, timeout: Timeout<'_>) -> Result<Stopped, VmmError> {
-        lifecycle::stop(&self.root, KIND, name, timeout, |dir| {
+        lifecycle::stop(&self.root, &self.name(), name, timeout, |dir| {
             let mut monitor = Monitor::connect(dir)?;
             match monitor.phase()? {
                 // A paused guest would not notice the power button.
@@ -164,17 +165,25 @@ impl Vmm for Qemu {
     }
 
     fn kill(&self, name: &str) -> Result<Stopped, VmmError> {
-        lifecycle::kill(&self.root, KIND, name)
+        lifecycle::kill(&self.root, &self.name(), name)
     }
 
     fn status(&self, name: &str) -> Result<VmStatus, VmmError> {
-        lifecycle::status(&self.root, KIND, name, |dir| {
+        lifecycle::status(&self.root, &self.name(), name, |dir| {
             let phase = Monitor::connect(dir).and_then(|mut monitor| monitor.phase());
             if phase.is_err() {
                 finish_exit(dir)?;
             }
             phase
         })
+    }
+
+    fn console(&self, name: &str) -> Result<UnixStream, VmmError> {
+        backend::connect_console(&self.root.vm(name).serial_socket())
+    }
+
+    fn mover(&self) -> Option<&dyn Mover> {
+        Some(self)
     }
 
     fn pause(&self, name: &str) -> Result<(), VmmError> {
@@ -199,7 +208,7 @@ impl Vmm for Qemu {
     fn remove_volume(&self, name: &str, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
         let dir = self.root.vm(name);
         let _lock = dir.lock()?;
-        dir.require(KIND)?;
+        dir.require(&self.name())?;
         let mut spec = self.root.spec(name)?;
         if let Some(index) = spec.cdroms.iter().position(|cdrom| cdrom == volume) {
             spec.cdroms.remove(index);
@@ -214,21 +223,33 @@ impl Vmm for Qemu {
     }
 }
 
-/// The QEMU of this machine.
-pub(crate) struct Program {
-    path: std::path::PathBuf,
-    pub(crate) version: (i64, i64),
+/// What it needs in its jail, besides its firmware.
+pub(crate) fn needs(spec: &VmSpec, dir: &VmDir) -> Needs {
+    Needs {
+        opens_taps: false,
+        serial_log: Some(spec.serial_log.clone().unwrap_or_else(|| dir.serial_log())),
+        has_modules: true,
+        makes_sockets: true,
+        keeps_memory: true,
+        ..Needs::default()
+    }
+}
+
+/// One QEMU of this machine.
+struct Program {
+    path: PathBuf,
+    version: (i64, i64),
 }
 
 impl Program {
-    pub(crate) fn find() -> Result<Self, VmmError> {
-        let path = BINARY.find()?;
-        let version = parse_version(&BINARY.version(&path)?);
+    fn of(adapter: &Qemu) -> Result<Self, VmmError> {
+        let path = adapter.program()?;
+        let version = parse_version(&version(&adapter.profile, &path)?);
         Ok(Program { path, version })
     }
 
     /// Starts QEMU for a new guest, or for one that is `running` on another machine.
-    pub(crate) fn run(
+    fn run(
         &self,
         launch: &Launch<'_>,
         running: Option<&Hardware>,
@@ -239,18 +260,33 @@ impl Program {
         // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
         command.args(["-S", "-trace", EXIT_TRACE, "-trace", STATE_TRACE]);
         command.args(running.iter().flat_map(|_| ["-incoming", "defer"]));
+        let needs = || {
+            if let Some(flash) = &firmware {
+                uefi::provide_variables(flash, launch.spec, &launch.dir.uefi_variables())?;
+            }
+            Ok(Needs {
+                firmware: launch.spec.boot.firmware_for(launch.profile.kind()).cloned(),
+                reads: Vec::from_iter(firmware.iter().map(|flash| flash.code.clone())),
+                ..needs(launch.spec, launch.dir)
+            })
+        };
         let arguments = |jail: &Jail| {
-            arguments(
-                &jail.spec,
+            let mut spec = jail.spec.clone();
+            if let Some(images) = &mut spec.boot.firmware {
+                images.qemu.clone_from(&jail.needs.firmware);
+            }
+            let (passed, firmware) = (jail.passed(), firmware.as_ref());
+            Ok(arguments(
+                &spec,
                 launch.accel,
                 &jail.dir,
-                &jail.passed(),
-                firmware.as_ref(),
+                &passed,
+                firmware,
                 self.version,
                 running,
-            )
+            ))
         };
-        launch.run(command, arguments, |process, _| bring_up(process))
+        launch.run(command, needs, arguments, |process, _| bring_up(process))
     }
 }
 

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{
-    Copying, DOWNTIME_MS, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable, with_timeouts,
-};
+use super::arguments::{Hardware, extra_memory};
+use super::{Monitor, Program, Qemu, drives};
 use crate::lifecycle::Launch;
-use crate::qemu::{Monitor, Program, drives};
-use crate::qemu_arguments::{Hardware, extra_memory};
+use crate::mover::{
+    Copying, DOWNTIME_MS, Frozen, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable,
+    with_timeouts,
+};
 use crate::runtime::VmDir;
-use crate::{Accel, VmSpec, VmmError, VmmKind, jail};
+use crate::{Accel, Mover, VmSpec, VmmError, jail};
 
 /// Pause between two questions about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,7 +93,31 @@ fn ended(_: impl std::error::Error) -> VmmError {
     unmovable("QEMU has exited, or does not answer")
 }
 
-pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmError> {
+impl Mover for Qemu {
+    fn offer(&self, spec: &VmSpec, accel: Accel, _: &mut Option<Frozen>) -> Result<Value, VmmError> {
+        Ok(json!(hardware(&self.root.vm(&spec.name), spec, accel)?))
+    }
+
+    fn send(
+        &self,
+        name: &str,
+        to: &mut dyn Write,
+        copying: &Copying<'_>,
+        _: &mut Option<Frozen>,
+    ) -> Result<(), VmmError> {
+        send(&self.root.vm(name), to, copying)
+    }
+
+    fn receive(&self, offer: &Offer, from: &mut dyn Read, on_start: &dyn Fn(u32)) -> Result<(), VmmError> {
+        receive(self, offer, from, on_start)
+    }
+
+    fn go_on(&self, name: &str) -> Result<(), VmmError> {
+        go_on(&self.root.vm(name))
+    }
+}
+
+fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmError> {
     let mut monitor = Monitor::connect(dir)?;
     if let Some(volume) = monitor.disconnected()? {
         return Err(unmovable(format!(
@@ -132,7 +157,7 @@ pub(super) fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardw
     Ok(hardware)
 }
 
-pub(super) fn send(dir: &VmDir, to: &mut dyn Write, copying: &Copying<'_>) -> Result<(), VmmError> {
+fn send(dir: &VmDir, to: &mut dyn Write, copying: &Copying<'_>) -> Result<(), VmmError> {
     let mut monitor = Monitor::connect(dir)?;
     let capabilities = [("events", true), ("auto-converge", copying.may_slow)];
     let capabilities = capabilities.map(|(name, state)| json!({ "capability": name, "state": state }));
@@ -155,15 +180,19 @@ pub(super) fn send(dir: &VmDir, to: &mut dyn Write, copying: &Copying<'_>) -> Re
     })
 }
 
-pub(super) fn receive(
-    dir: &VmDir,
+fn receive(
+    adapter: &Qemu,
     offer: &Offer,
-    hardware: &Hardware,
     from: &mut dyn Read,
     on_start: &dyn Fn(u32),
 ) -> Result<(), VmmError> {
+    let hardware: &Hardware = &serde_json::from_value(offer.hardware.clone()).map_err(|error| {
+        unmovable(format!(
+            "the guest's hardware can not be read ({error}): run the same version on both nodes"
+        ))
+    })?;
     hardware.check()?;
-    let program = Program::find()?;
+    let (dir, program) = (&adapter.root.vm(&offer.spec.name), Program::of(adapter)?);
     let version = program.version;
     // The emulated processor has more features in each version.
     if version < hardware.version || version > hardware.version && offer.accel == Accel::Tcg {
@@ -174,7 +203,7 @@ pub(super) fn receive(
     }
     let launch = Launch {
         dir,
-        kind: VmmKind::Qemu,
+        profile: &adapter.profile,
         spec: &offer.spec,
         accel: offer.accel,
         seed: Some(&offer.seed),
@@ -204,7 +233,7 @@ pub(super) fn receive(
     loaded.map(drop)
 }
 
-pub(super) fn go_on(dir: &VmDir) -> Result<(), VmmError> {
+fn go_on(dir: &VmDir) -> Result<(), VmmError> {
     let mut monitor = Monitor::connect(dir)?;
     // A copy that is still under way could stop the guest later.
     monitor.ask("migrate_cancel", json!({}))?;

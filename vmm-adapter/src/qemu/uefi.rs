@@ -1,11 +1,13 @@
-//! Finds UEFI firmware. For QEMU, distributions describe what they have installed (QEMU's `docs/interop/firmware.json`).
+//! Finds UEFI firmware for QEMU. Distributions describe what they have installed (QEMU's `docs/interop/firmware.json`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::{VmSpec, VmmError, VmmKind};
+use super::KIND;
+use crate::lifecycle::write_private;
+use crate::{VmSpec, VmmError};
 
 /// Where descriptions are. One of the first directory replaces another of the same name.
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
@@ -60,7 +62,7 @@ pub(crate) fn find(is_secure: bool) -> Result<Flash, VmmError> {
         "for it"
     };
     find_in(&DIRS.map(Path::new), is_secure).ok_or_else(|| VmmError::Unsupported {
-        kind: VmmKind::Qemu,
+        kind: KIND,
         problem: format!("there is no UEFI firmware {purpose}; on Debian, `apt install ovmf`"),
     })
 }
@@ -68,6 +70,25 @@ pub(crate) fn find(is_secure: bool) -> Result<Flash, VmmError> {
 /// That of a VM, if it boots by UEFI.
 pub(crate) fn of(spec: &VmSpec) -> Result<Option<Flash>, VmmError> {
     spec.boot.uefi.then(|| find(spec.boot.secure)).transpose()
+}
+
+/// Creates the file with the UEFI variables of a VM, unless it has one that fits the firmware.
+pub(super) fn provide_variables(flash: &Flash, spec: &VmSpec, variables: &Path) -> Result<(), VmmError> {
+    let copy = || {
+        let new = std::fs::read(&flash.variables)?;
+        // A firmware cannot use the UEFI variables of an earlier firmware of another size.
+        let fit = std::fs::metadata(variables).is_ok_and(|old| old.len() == new.len() as u64);
+        if fit {
+            Ok(())
+        } else if spec.boot.variables.is_some() && variables.exists() {
+            Err(std::io::Error::other(
+                "the VM has those of a firmware of another size; install the same ovmf on all nodes",
+            ))
+        } else {
+            write_private(variables, &new)
+        }
+    };
+    copy().map_err(VmmError::io("creating the UEFI variables", variables))
 }
 
 /// A checksum of the firmware for Secure Boot. A TPM measures the firmware, so a guest can notice a difference between nodes.
@@ -113,35 +134,6 @@ fn flash(described: Description, is_secure: bool) -> Option<Flash> {
         variables: raw(described.mapping.nvram_template)?,
     };
     (fits && found.code.exists() && found.variables.exists()).then_some(found)
-}
-
-/// Paths of the firmware that boots a disk, tried in this order. Cloud Hypervisor does not include one.
-const FIRMWARE: [&str; 5] = [
-    "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
-    "/usr/share/cloud-hypervisor/CLOUDHV.fd",
-    "/usr/local/share/cloud-hypervisor/hypervisor-fw",
-    "/usr/share/cloud-hypervisor/hypervisor-fw",
-    // Debian's package cloudhv-efi-x86-64.
-    "/usr/share/cloudhv-efi-x86-64/CLOUDHV.fd",
-];
-
-/// The firmware that boots the VM, if the VM has no kernel.
-pub(crate) fn for_cloud_hypervisor(spec: &VmSpec) -> Result<Option<&Path>, VmmError> {
-    match &spec.boot.firmware {
-        Some(firmware) => Ok(firmware.cloud_hypervisor.as_deref()),
-        None if spec.boot.kernel.is_some() => Ok(None),
-        None => {
-            let found = FIRMWARE.into_iter().map(Path::new).find(|path| path.exists());
-            let place = FIRMWARE[0];
-            let problem = format!(
-                "it needs a firmware to boot a disk, and there is none at {place}; install one there or the package cloudhv-efi-x86-64, or use qemu"
-            );
-            found.map(Some).ok_or(VmmError::Unsupported {
-                kind: VmmKind::CloudHypervisor,
-                problem,
-            })
-        }
-    }
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ fn a_released_definition_keeps_its_hardware() {
     let released = line(&spec);
     assert_eq!(
         released.replace(" -", "\n-") + "\n",
-        include_str!("../qemu/released.txt")
+        include_str!("../released.txt")
     );
     (spec.free_page_reporting, spec.networks[0].vhost) = (true, true);
     let balloon = " -device virtio-balloon-pci,free-page-reporting=on,addr=1e.3 -nodefaults";
