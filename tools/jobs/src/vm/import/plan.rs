@@ -156,6 +156,10 @@ fn warn(spec: &VmSpec, vm: &Description, warnings: &mut Vec<String>) {
             "if Windows stops with INACCESSIBLE_BOOT_DEVICE, boot it once in Safe Mode, which enables its SATA driver",
         ),
         (
+            vm.is_windows && spec.freeze,
+            "with the guest agent, Windows counts each snapshot as a full backup, which breaks the chain of its own backups: set the agent's registry value VssOption to 5",
+        ),
+        (
             vm.has_tpm,
             "its TPM is new and empty: suspend BitLocker before the export, or have the recovery key at hand",
         ),

@@ -87,6 +87,20 @@ fn each_vm_keeps_its_hardware_and_lists_what_it_loses() {
 }
 
 #[test]
+fn only_a_windows_that_is_frozen_for_snapshots_is_warned_of_full_backups() {
+    let is_warned = |file: &str, text: String| {
+        let warnings = read(file, text.as_bytes()).unwrap().2.warnings;
+        warnings.iter().any(|warning| warning.contains("VssOption"))
+    };
+    assert_eq!(
+        FILES.map(|file| is_warned(file, text(file))),
+        [false, false, true, false]
+    );
+    let thawed = text(FILES[3]).replace("ostype: l26", "ostype: win11");
+    assert!(!is_warned(FILES[3], thawed));
+}
+
+#[test]
 fn a_description_is_read_as_editors_save_it() {
     for file in FILES {
         let (plain, plan) = (text(file).replace("倉庫", ""), |bytes: &[u8]| {
