@@ -60,6 +60,7 @@ fn archive(dir: &Path) -> PathBuf {
         let package = Package {
             source: Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")),
             program: &unibody_harness::program_path(),
+            downloads: Default::default(),
             revision,
             compression: "none",
         };

@@ -1,10 +1,13 @@
 //! Builds the Debian package from a compiled program and the files in `tools/packaging/`, with the tools of dpkg-dev.
 
+mod downloads;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+pub use downloads::Downloads;
 
 /// Files of the source tree, with their directory in the package and their mode.
 const FILES: &[(&str, &str, &str)] = &[
@@ -62,6 +65,8 @@ pub struct Package<'a> {
     pub source: &'a Path,
     /// The program `unibody`, built for this machine.
     pub program: &'a Path,
+    /// What is packed beside it.
+    pub downloads: Downloads<'a>,
     /// The Debian revision, which follows the version.
     pub revision: u32,
     /// As for `dpkg-deb -Z`.
@@ -90,6 +95,7 @@ impl Package<'_> {
             fs::remove_dir_all(&debian)?;
         }
         let program = self.install(&root)?;
+        let other_program = self.downloads.install(&root)?;
         let said = run(Command::new(&program).arg("--version"))?;
         let version = said
             .strip_prefix("unibody ")
@@ -106,7 +112,10 @@ impl Package<'_> {
         let shipped = root.join("usr/share/doc/unibody/changelog.Debian");
         fs::copy(debian.join("changelog"), &shipped)?;
         run(Command::new("gzip").arg("-9n").arg(&shipped))?;
-        run(Command::new("dpkg-shlibdeps").arg(&program).current_dir(&out))?;
+        run(Command::new("dpkg-shlibdeps")
+            .arg(&program)
+            .args(other_program)
+            .current_dir(&out))?;
         run(Command::new("dpkg-gencontrol").current_dir(&out))?;
         // The modes must not depend on the umask.
         run(Command::new("chmod").args(["-R", "u=rwX,go=rX,g-s"]).arg(&root))?;
@@ -142,6 +151,10 @@ impl Package<'_> {
         run(Command::new("cp")
             .arg("-r")
             .args([self.source.join("docs"), share.join("doc/unibody")]))?;
+        run(Command::new("cp")
+            .arg("-r")
+            .args([self.source.join("tools/packaging/vmms"), share.join("unibody")]))?;
+        fs::create_dir_all(root.join("etc/unibody/vmms"))?;
         run(Command::new("install")
             .args(["-D", "--strip"])
             .args([self.program, &program]))?;
@@ -150,3 +163,6 @@ impl Package<'_> {
         Ok(program)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -12,17 +12,17 @@ mod session;
 mod step;
 mod suites;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use step::{cargo, run, source, target};
 use xtask::deb;
 
 const USAGE: &str = "use one of
     cargo xtask test [--due | --full | --nested | --soak | --suite NAME,...] [--minutes N]
     cargo xtask test --list
-    cargo xtask deb [--program PATH]";
+    cargo xtask deb [--program PATH] [--cloud-hypervisor FILE] [--firmware FILE]";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -31,8 +31,7 @@ fn main() -> ExitCode {
     let result = match &arguments[..] {
         ["test", "--list"] => Ok(session::list()),
         ["test", flags @ ..] => plan::Plan::parse(flags).map(session::run),
-        ["deb"] => Ok(package(None)),
-        ["deb", "--program", program] => Ok(package(Some(program))),
+        ["deb", flags @ ..] => package_flags(flags).map(|(program, downloads)| package(program, downloads)),
         _ => Err(anyhow!(USAGE)),
     };
     let (error, code) = match result {
@@ -44,8 +43,25 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
+/// The program and the downloads that the flags of `deb` name.
+fn package_flags<'a>(flags: &[&'a str]) -> Result<(Option<&'a Path>, deb::Downloads<'a>)> {
+    let (mut program, mut downloads) = (None, deb::Downloads::default());
+    for pair in flags.chunks(2) {
+        let (value, file) = match *pair {
+            ["--program", file] => (&mut program, file),
+            ["--cloud-hypervisor", file] => (&mut downloads.cloud_hypervisor, file),
+            ["--firmware", file] => (&mut downloads.firmware, file),
+            _ => bail!(USAGE),
+        };
+        *value = Some(Path::new(file));
+    }
+    Ok((program, downloads))
+}
+
 /// Packages the given program, or else a release build. Prints the path of the package.
-fn package(program: Option<&str>) -> Result<()> {
+fn package(program: Option<&Path>, downloads: deb::Downloads<'_>) -> Result<()> {
+    // A wrong file is reported before the long build.
+    downloads.check(&target().join("debian"))?;
     if program.is_none() {
         install::npm()?;
         run(cargo("build --release --locked --package unibody-tools --target-dir").arg(target()))?;
@@ -53,6 +69,7 @@ fn package(program: Option<&str>) -> Result<()> {
     let package = deb::Package {
         source: source(),
         program: &program.map_or_else(|| target().join("release/unibody"), PathBuf::from),
+        downloads,
         revision: 1,
         compression: "xz",
     };

@@ -360,6 +360,7 @@ pub(crate) const SUITES: &[Suite] = &[
         sources: &[
             "tools/packaging/",
             "tools/xtask/src/deb.rs",
+            "tools/xtask/src/deb/",
             "tools/src/daemon/",
             "tools/src/commands/setup.rs",
             "control/src/network/",
