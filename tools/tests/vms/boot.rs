@@ -208,6 +208,53 @@ fn uefi_variables_follow_the_vm_to_another_node_and_back_to_a_snapshot() {
 }
 
 #[test]
+fn new_variables_have_the_keys_of_2023_and_a_vm_with_older_ones_is_told_how_to_get_them() {
+    const TEMPLATE: Need = ("/usr/share/OVMF/OVMF_VARS_4M.ms.fd", "ovmf");
+    const KEYS: [&str; 3] = ["Windows UEFI CA 2023", "Microsoft UEFI CA 2023", "KEK 2K CA 2023"];
+    if !has(&[TEMPLATE]) {
+        return;
+    }
+    let cluster = Cluster::start(1, "512M");
+    let file = cluster.runtime(1).uefi_variables("a");
+    let keys_in = |file: &Path| {
+        let bytes = std::fs::read(file).unwrap();
+        KEYS.map(|key| String::from_utf8_lossy(&bytes).contains(key))
+    };
+    let start = || {
+        cluster.run(1, &words("vm start a"));
+        cluster.json(1, &words("vm status a"))["process"]["notices"].to_string()
+    };
+    cluster.run(
+        1,
+        &create("a", "256M", &["--uefi", "--secure-boot", "--mirror=1"]),
+    );
+    assert!(!start().contains("Secure Boot"));
+    cluster.console_shows(1, "a", "BdsDxe");
+    assert_eq!(keys_in(&file), [true; 3]);
+    if keys_in(TEMPLATE.0.as_ref()) != [false; 3] {
+        return;
+    }
+
+    // The variables as an earlier release creates them.
+    cluster.run(1, &words("vm pause a"));
+    std::fs::write(&file, std::fs::read(TEMPLATE.0).unwrap()).unwrap();
+    cluster.run(1, &words("vm kill a"));
+    let said = start();
+    assert!(
+        KEYS.iter().all(|key| said.contains(key)) && said.contains("vm edit a"),
+        "{said}"
+    );
+    assert_eq!(keys_in(&file), [false; 3], "a TPM may have measured them");
+
+    cluster.run(1, &words("volume create keys --size 4M --mirror 1"));
+    let mut edit = cluster.command(1, &words("vm edit a"));
+    stdout(edit.env_remove("VISUAL").env("EDITOR", "sed -i s/a.uefi/keys/"));
+    cluster.run(1, &words("vm kill a"));
+    assert!(!start().contains("Secure Boot"));
+    assert_eq!(keys_in(&file), [true; 3]);
+}
+
+#[test]
 fn the_machine_for_windows_11_starts_and_migrates() {
     let Some(net) = has(&[OVMF, SWTPM]).then(|| Net::new(2)).flatten() else {
         return;

@@ -128,8 +128,7 @@ impl Vmm for Qemu {
             seed: None,
         };
         let process = program.run(&launch, None, |process| start_guest(&dir, process))?;
-        let keys =
-            (spec.boot.secure && spec.machine.windows).then(|| uefi::outdated_keys(&dir.uefi_variables()));
+        let keys = (spec.boot.secure).then(|| uefi::outdated_keys(&spec.name, &dir.uefi_variables()));
         Ok(Started {
             process,
             accel,

@@ -1,5 +1,7 @@
 //! Finds UEFI firmware for QEMU. Distributions describe what they have installed (QEMU's `docs/interop/firmware.json`).
 
+mod keys;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -13,8 +15,6 @@ use crate::{VmSpec, VmmError};
 const DIRS: [&str; 2] = ["/etc/qemu/firmware", "/usr/share/qemu/firmware"];
 /// The features that a firmware has for Secure Boot, and lacks otherwise: enrolled keys refuse unsigned systems.
 const SECURE: [&str; 2] = ["requires-smm", "enrolled-keys"];
-/// The certificate by which Microsoft signs Windows since that of 2011 has expired.
-const WINDOWS_CERTIFICATE: &str = "Windows UEFI CA 2023";
 
 /// A firmware in two parts.
 #[derive(Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(crate) fn of(spec: &VmSpec) -> Result<Option<Flash>, VmmError> {
 /// Creates the file with the UEFI variables of a VM, unless it has one that fits the firmware.
 pub(super) fn provide_variables(flash: &Flash, spec: &VmSpec, variables: &Path) -> Result<(), VmmError> {
     let copy = || {
-        let new = std::fs::read(&flash.variables)?;
+        let mut new = std::fs::read(&flash.variables)?;
         // A firmware cannot use the UEFI variables of an earlier firmware of another size.
         let fit = std::fs::metadata(variables).is_ok_and(|old| old.len() == new.len() as u64);
         if fit {
@@ -85,6 +85,7 @@ pub(super) fn provide_variables(flash: &Flash, spec: &VmSpec, variables: &Path) 
                 "the VM has those of a firmware of another size; install the same ovmf on all nodes",
             ))
         } else {
+            keys::enrol(&mut new);
             write_private(variables, &new)
         }
     };
@@ -98,12 +99,9 @@ pub fn secure_firmware() -> Option<u32> {
     ))
 }
 
-/// A notice if the variables in this file would refuse a recent Windows.
-pub(crate) fn outdated_keys(variables: &Path) -> Option<String> {
-    let (bytes, name) = (std::fs::read(variables).ok()?, WINDOWS_CERTIFICATE.as_bytes());
-    bytes.windows(name.len()).all(|part| part != name).then(|| format!(
-"its keys for Secure Boot lack the {WINDOWS_CERTIFICATE}. If an installer is refused, install a newer ovmf on all nodes, and create the VM again"
-))
+/// A notice if the variables of a VM, which are in this file, lack Microsoft's present keys.
+pub(super) fn outdated_keys(vm: &str, variables: &Path) -> Option<String> {
+    keys::outdated(vm, &std::fs::read(variables).ok()?)
 }
 
 fn find_in(dirs: &[&Path], is_secure: bool) -> Option<Flash> {
