@@ -52,7 +52,7 @@ pub use kind::{Firmware, VmmKind, VmmName};
 pub use mover::Mover;
 pub use process::{Process, reset_oom_score};
 pub use profile::{Profile, VMM_DIR_ENV};
-pub use qemu::agent::GuestAgent;
+pub use qemu::agent::{GuestAgent, freeze_timeout};
 pub use qemu::uefi::secure_firmware;
 pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 use serde::Serialize;

@@ -455,7 +455,9 @@ impl Target {
         let (snapshots, volume) = (format!("/v1/snapshots/{subject}"), path("volumes", name, ""));
         let answer: Value = match action {
             Action::List => client.get(&snapshots),
-            Action::Take(new) => client.post(&snapshots, &new),
+            Action::Take(new) => client
+                .with_more_time(unibody_vmm_adapter::freeze_timeout(true))
+                .post(&snapshots, &new),
             Action::Delete(snapshot) => client.delete(&format!("{snapshots}/{}", segment(&snapshot))),
             Action::Restore(snapshot, how) => {
                 client.post(&format!("{snapshots}/{}/restore", segment(&snapshot)), &how)

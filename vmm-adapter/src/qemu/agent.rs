@@ -14,14 +14,21 @@ use super::monitor::{ANSWER_BYTES_MAX, Answer, Monitor};
 use crate::runtime::VmDir;
 use crate::{Feature, RuntimeRoot, backend};
 
-/// Time for an answer, and for that to a freeze.
+/// Time for an answer, and for that to a freeze or a thaw.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(25);
+/// The agent of Windows waits so long for the writers of VSS.
+const VSS_TIMEOUT: Duration = Duration::from_secs(60);
 /// No JSON has this byte. It resets the agent's parser, and precedes the answer to a synchronisation.
 const DELIMITER: u8 = 0xff;
 /// Most addresses that are kept of one interface, and most characters of an error.
 const ADDRESSES_MAX: usize = 8;
 const ERROR_CHARS_MAX: usize = 200;
+
+/// How long a guest may take to freeze.
+pub fn freeze_timeout(is_windows: bool) -> Duration {
+    if is_windows { VSS_TIMEOUT } else { FREEZE_TIMEOUT }
+}
 
 impl Monitor<'_> {
     /// Whether a program in the guest has opened the agent's port.
@@ -157,8 +164,8 @@ impl GuestAgent {
     ///
     /// # Errors
     /// The agent refuses, or does not answer. Unless it has refused, the guest may freeze later.
-    pub fn freeze(&mut self) -> io::Result<()> {
-        self.ask("guest-fsfreeze-freeze", FREEZE_TIMEOUT).map(drop)
+    pub fn freeze(&mut self, timeout: Duration) -> io::Result<()> {
+        self.ask("guest-fsfreeze-freeze", timeout).map(drop)
     }
 
     /// Lets the guest write again.
@@ -216,6 +223,17 @@ mod tests {
             .contains("does not answer")
         );
         assert!(error(|mut to| while to.write_all(&[b'['; 4096]).is_ok() {}).contains("too long"));
+    }
+
+    #[test]
+    fn windows_has_a_minute_to_freeze() {
+        for (is_windows, seconds) in [(false, 25), (true, 60)] {
+            let mut agent = stand_in(|mut to| writeln!(to, "{}", json!({ "return": 1 })).unwrap());
+            let before = Instant::now();
+            agent.freeze(freeze_timeout(is_windows)).unwrap();
+            let Answer(_, deadline) = agent.0.get_ref();
+            assert!((before..=Instant::now()).contains(&(*deadline - Duration::from_secs(seconds))));
+        }
     }
 
     #[test]

@@ -9,10 +9,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use unibody_client::api::{ErrorCode, Problem};
+use unibody_client::definition::Definition;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::NodeStatus;
 use unibody_client::vm_control::VmAct;
 use unibody_state::{FORMAT_WITH_VOLUME_REQUEST, NodeId, State};
+use unibody_vmm_adapter::freeze_timeout;
 
 use super::ClusterHandle;
 use super::peers::{Call, STATUS_TIMEOUT};
@@ -29,7 +31,16 @@ pub(crate) trait Answer: DeserializeOwned + Send + 'static {}
 
 impl<T: DeserializeOwned + Send + 'static> Answer for T {}
 
-fn timeout(request: &LocalRequest) -> Duration {
+/// The time that a snapshot of a volume may need beyond [`ACTION_TIMEOUT`], because its guest is slow to freeze. It may also wait for
+/// the freeze of another snapshot.
+fn longer_freeze(state: &State, volume: &str) -> Duration {
+    let vm = state.vm_using(volume).and_then(|name| state.vms.get(name));
+    let definition = vm.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
+    let is_windows = definition.is_some_and(|definition| definition.spec.machine.windows);
+    2 * (freeze_timeout(is_windows) - freeze_timeout(false))
+}
+
+fn timeout(state: &State, request: &LocalRequest) -> Duration {
     match request {
         LocalRequest::Status
         | LocalRequest::Disks
@@ -40,6 +51,10 @@ fn timeout(request: &LocalRequest) -> Duration {
         | LocalRequest::Vm {
             act: VmAct::Status, ..
         } => STATUS_TIMEOUT,
+        LocalRequest::Cut { volumes, .. } => {
+            let longer = volumes.iter().map(|volume| longer_freeze(state, &volume.name));
+            ACTION_TIMEOUT + longer.max().unwrap_or_default()
+        }
         _ => ACTION_TIMEOUT + request.guest_timeout(),
     }
 }
@@ -78,7 +93,7 @@ impl ClusterHandle {
         }
         let changes = !request.only_reads();
         let code = ErrorCode::unanswered(changes);
-        let answer = match tokio::time::timeout(timeout(&request), self.agent.ask(request)).await {
+        let answer = match tokio::time::timeout(timeout(state, &request), self.agent.ask(request)).await {
             Ok(Some(answer)) => answer,
             Ok(None) => Err(code.because("the node is shutting down")),
             Err(_) => Err(code.because(busy().error)),
@@ -97,7 +112,7 @@ impl ClusterHandle {
         let call = Call {
             path: format!("/v1/nodes/{node}/command"),
             body: Some(json!(request)),
-            timeout: timeout(&request),
+            timeout: timeout(state, &request),
             only_reads: request.only_reads(),
         };
         self.forward(state, node, call).await

@@ -18,8 +18,6 @@ use super::node::{Node, lock};
 const INTERVAL: Duration = Duration::from_secs(20);
 /// How long a stop or a move waits for another use of the agent.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A snapshot waits as long as the freeze of another one may take: two schedules often fall on the same minute.
-const FREEZE_TURN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Addresses by MAC.
 type Addresses = BTreeMap<String, Vec<String>>;
@@ -55,7 +53,7 @@ impl Turn {
         GuestAgent::connect(&self.agents.node.root, &self.vm)
     }
 
-    fn freeze(&mut self) -> io::Result<()> {
+    fn freeze(&mut self, timeout: Duration) -> io::Result<()> {
         if self.agents.node.is_moving(&self.vm) {
             return Err(io::Error::other("it is being migrated"));
         }
@@ -63,7 +61,7 @@ impl Turn {
             return Ok(());
         };
         std::fs::write(self.agents.note(&self.vm), "")?;
-        agent.freeze()?;
+        agent.freeze(timeout)?;
         self.frozen = Some(agent);
         Ok(())
     }
@@ -139,12 +137,13 @@ impl Agents {
     }
 
     /// Freezes a guest that runs an agent, until the result is dropped. A failure becomes an event.
-    pub(super) fn freeze(self: &Arc<Self>, vm: &str) -> Option<Turn> {
-        let mut turn = self.turn(vm, FREEZE_TURN_TIMEOUT);
-        if let Err(why) = turn
-            .as_mut()
-            .map_or_else(|| Err(io::Error::other("the agent is busy")), Turn::freeze)
-        {
+    pub(super) fn freeze(self: &Arc<Self>, vm: &str, timeout: Duration) -> Option<Turn> {
+        // This waits as long as the freeze of another snapshot may take: two schedules often fall on the same minute.
+        let mut turn = self.turn(vm, timeout);
+        if let Err(why) = turn.as_mut().map_or_else(
+            || Err(io::Error::other("the agent is busy")),
+            |turn| turn.freeze(timeout),
+        ) {
             self.not_frozen(vm, &why);
         }
         turn
@@ -219,7 +218,7 @@ mod tests {
         assert!(agents.keep_thawed("a").is_some());
 
         std::fs::write(node.move_note("a"), "").unwrap();
-        drop(agents.freeze("a"));
+        drop(agents.freeze("a", Duration::ZERO));
         assert!(lock(&node.events)[0].1.ends_with("it is being migrated"));
 
         // An earlier process of the node has frozen it, and no agent answers now.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use unibody_client::definition::Definition;
+use unibody_vmm_adapter::freeze_timeout;
 
 use super::Host;
 use super::agents::Turn;
@@ -36,11 +37,10 @@ impl Host {
                 .map(|saver| (saver.stamp(), saver)),
         );
         files.iter().for_each(|(_, saver)| saver.save_for_snapshot());
-        let freezes = runs
-            && self.spec(name).is_ok_and(|spec| spec.agent)
-            && Definition::parse(definition).is_ok_and(|definition| definition.spec.freeze);
+        let freezes = runs && Definition::parse(definition).is_ok_and(|definition| definition.spec.freeze);
+        let guest = self.spec(name).ok().filter(|spec| freezes && spec.agent);
         Box::new(Ready {
-            _frozen: freezes.then(|| self.agents.freeze(name)).flatten(),
+            _frozen: guest.and_then(|spec| self.agents.freeze(name, freeze_timeout(spec.machine.windows))),
             files,
         })
     }
