@@ -6,7 +6,12 @@ use crate::qemu::Qemu;
 use crate::{Feature, Profile, RuntimeRoot, VmSpec, Vmm, VmmError, VmmKind, VmmName, VolumeSpec};
 
 /// The preferred features for which a VM that names no VMM gets another than the first.
-const DECISIVE: [Feature; 3] = [Feature::Variables, Feature::Agent, Feature::GenerationId];
+const DECISIVE: [Feature; 4] = [
+    Feature::Variables,
+    Feature::Agent,
+    Feature::GenerationId,
+    Feature::TimeZone,
+];
 
 impl Profile {
     /// The adapter for this VMM. It manages the VMs under `root`.

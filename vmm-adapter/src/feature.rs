@@ -28,6 +28,7 @@ pub enum Feature {
     Display,
     Agent,
     GenerationId,
+    TimeZone,
     Variables,
     VhostNet,
     Balloon,
@@ -40,7 +41,7 @@ pub enum Feature {
 
 impl Feature {
     /// All of them.
-    pub const ALL: [Feature; 21] = [
+    pub const ALL: [Feature; 22] = [
         Feature::Firmware,
         Feature::Bios,
         Feature::Emulation,
@@ -54,6 +55,7 @@ impl Feature {
         Feature::Display,
         Feature::Agent,
         Feature::GenerationId,
+        Feature::TimeZone,
         Feature::Variables,
         Feature::VhostNet,
         Feature::Balloon,
@@ -80,6 +82,7 @@ impl Feature {
             Feature::Display => "display",
             Feature::Agent => "guest agent, so snapshots and backups do not freeze the guest's file systems",
             Feature::GenerationId => "VM generation ID",
+            Feature::TimeZone => "clock in local time",
             Feature::Variables => "saved UEFI variables",
             Feature::VhostNet => "vhost-net",
             Feature::Balloon => "free page reporting",
@@ -148,6 +151,7 @@ impl VmSpec {
             (Feature::Agent, self.agent),
             (Feature::Display, self.display),
             (Feature::GenerationId, self.generation_id),
+            (Feature::TimeZone, self.machine.time_zone.is_some()),
             (Feature::Variables, self.boot.variables.is_some()),
             (Feature::Cdrom, self.cdrom_drive),
             (Feature::VhostNet, self.networks.iter().any(|nic| nic.vhost)),

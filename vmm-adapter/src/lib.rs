@@ -53,11 +53,13 @@ pub use mover::Mover;
 pub use process::{Process, reset_oom_score};
 pub use profile::{Profile, VMM_DIR_ENV};
 pub use qemu::agent::{GuestAgent, freeze_timeout};
+pub use qemu::findings::{cpu_models, misaligned_memory};
 pub use qemu::uefi::secure_firmware;
 pub use runtime::{Confinement, RUNTIME_ENV, RuntimeRoot, VmState, boot as boot_id};
 use serde::Serialize;
 pub use spec::{CloudInit, USER, USER_DATA_MAX, VmSpec, VolumeSpec};
 pub use timeout::Timeout;
+pub use tpm::obstacle as tpm_obstacle;
 pub use user_data::check_user_data;
 
 /// The result of [`Vmm::probe`].

@@ -4,6 +4,8 @@
 //! are not encrypted. The caller keeps it in a volume. `swtpm` parses the guest's commands and can write its directory, so nothing
 //! in there is trusted.
 
+mod apparmor;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -30,6 +32,11 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn program() -> Result<PathBuf, VmmError> {
     let problem = "its TPM needs the program swtpm; on Debian, `apt install swtpm`";
     BINARY.find().map_err(|_| VmmError::Machine(problem.into()))
+}
+
+/// Why the installed `swtpm` cannot serve a VM on this machine, and what to do.
+pub fn obstacle() -> Option<String> {
+    program().ok().and_then(|_| apparmor::obstacle("/".as_ref()))
 }
 
 fn process_file(dir: &VmDir) -> PathBuf {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use unibody_client::text::{chain, size};
-use unibody_vmm_adapter::{Accel, RuntimeRoot, VmmError, auto_accelerator};
+use unibody_vmm_adapter::{Accel, RuntimeRoot, VmmError, auto_accelerator, tpm_obstacle};
 
 use super::{Finding, Subject, look};
 use crate::machine::Machine;
@@ -21,6 +21,8 @@ pub(super) fn examine(subject: &Subject) -> Vec<Finding> {
     let mut all = vec![clock(), system_disk(subject.dir)];
     if !subject.is_witness {
         all.extend([kvm(), vmm(), huge_pages(), io_uring()]);
+        all.extend(cpu_models());
+        all.extend(tpm_obstacle().map(|why| Finding::problem("tpm", why)));
         all.extend(memory(subject));
     }
     all.extend(subject.config.map(|_| service()));
@@ -67,10 +69,21 @@ fn vmm() -> Finding {
     }
 }
 
+fn cpu_models() -> Option<Finding> {
+    Some(match unibody_vmm_adapter::cpu_models()? {
+        Ok(models) if models.is_empty() => Finding::ok("cpu-models", "no named model fits this processor"),
+        Ok(models) => Finding::ok("cpu-models", format!("`cpu` can be {}", models.join(", "))),
+        Err(error) => Finding::problem(
+            "cpu-models",
+            format!("{}: check that this program starts", chain(&error)),
+        ),
+    })
+}
+
 fn huge_pages() -> Finding {
     match unibody_control::vms::host::small_pages() {
         Some(why) => Finding::problem("huge-pages", why),
-        None => Finding::ok("huge-pages", "they are not turned off for shared memory"),
+        None => Finding::ok("huge-pages", "the kernel allows them for the memory of guests"),
     }
 }
 

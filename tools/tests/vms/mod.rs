@@ -16,6 +16,7 @@ mod machine;
 mod moves;
 mod operator;
 mod promises;
+mod real_servers;
 mod remote;
 mod salvage;
 mod snapshots;

@@ -61,6 +61,10 @@ pub(crate) struct Needs {
     pub(crate) makes_sockets: bool,
     /// It makes the guest's memory only once, and not at each reboot.
     pub(crate) keeps_memory: bool,
+    /// The file with the guest's memory, which it inherits.
+    pub(crate) memory: Option<File>,
+    /// Its value of `TZ`, if that is not the node's.
+    pub(crate) time_zone: Option<String>,
 }
 
 impl Default for Needs {
@@ -75,6 +79,8 @@ impl Default for Needs {
             has_modules: false,
             makes_sockets: false,
             keeps_memory: false,
+            memory: None,
+            time_zone: None,
         }
     }
 }
@@ -104,6 +110,7 @@ pub(crate) struct Jail {
 pub(crate) struct Passed {
     pub(crate) serial_log: Option<RawFd>,
     pub(crate) tpm: Option<RawFd>,
+    pub(crate) memory: Option<RawFd>,
     pub(crate) taps: Vec<RawFd>,
     pub(crate) vhosts: BTreeMap<usize, RawFd>,
 }
@@ -253,6 +260,7 @@ impl Jail {
         Passed {
             serial_log: self.serial_log.as_ref().map(File::as_raw_fd),
             tpm: self.tpm.as_ref().map(File::as_raw_fd),
+            memory: self.needs.memory.as_ref().map(File::as_raw_fd),
             taps: self.taps.iter().map(File::as_raw_fd).collect(),
             vhosts: self
                 .vhosts
@@ -268,6 +276,7 @@ impl Jail {
             .iter()
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
         command.env_clear().envs(inherited);
+        command.envs(self.needs.time_zone.iter().map(|zone| ("TZ", zone)));
         if self.confinement.user.is_some() {
             command.current_dir(dir.path());
         }
@@ -276,6 +285,7 @@ impl Jail {
             output: self.serial_log.take_if(|_| self.needs.opens_taps),
             passed: (self.taps.drain(..).chain(self.serial_log.take()))
                 .chain(self.tpm.take())
+                .chain(self.needs.memory.take())
                 .chain(std::mem::take(&mut self.vhosts).into_values())
                 .collect(),
             cores: dir.cores,
@@ -411,11 +421,15 @@ fn refuse_gaps(profile: &Profile, gaps: &[String]) -> Result<(), VmmError> {
     }
 }
 
+/// Whether a program is a script. That need not pass descriptors on.
+pub(crate) fn is_script(program: &Path) -> bool {
+    let mut magic = [0; 2];
+    File::open(program).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok() && magic == *b"#!")
+}
+
 /// Why a program is not confined at all.
 fn exemption(program: &Path) -> Option<String> {
-    let mut magic = [0; 2];
-    let is_script =
-        File::open(program).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok() && magic == *b"#!");
+    let is_script = is_script(program);
     let has_capabilities = rustix::fs::getxattr(program, "security.capability", &mut [0; 64]).is_ok();
     let program = program.display();
     if is_script {

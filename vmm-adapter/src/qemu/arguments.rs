@@ -6,18 +6,16 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::uefi::Flash;
+use super::{cpu, memory};
 use crate::jail::Passed;
 use crate::runtime::VmDir;
-use crate::spec::{Bus, CDROMS_MAX, Layout, NicModel, Slot, SpecError, VOLUMES_MAX, check_name};
-use crate::{Accel, VmSpec};
+use crate::spec::{Bus, CDROMS_MAX, Layout, NicModel, Slot, VOLUMES_MAX, check_name};
+use crate::{Accel, VmSpec, VmmError};
 
 /// Number of PCIe root ports that are left empty for volumes added later.
 pub(crate) const SPARE_PORTS: usize = 4;
 /// The last PCI slot for root ports and interfaces. The display and the chipset follow.
 const ADDRESS_MAX: usize = 0x1d;
-/// The interfaces of Hyper-V that every KVM offers. Windows needs fewer exits with them.
-const HYPER_V: &str =
-    "hv-relaxed,hv-vapic,hv-spinlocks=0x1fff,hv-vpindex,hv-runtime,hv-time,hv-synic,hv-stimer";
 /// Seconds between attempts to reconnect to a data plane.
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
@@ -37,26 +35,66 @@ const RANK_INDICES: usize = 64;
 /// has stood for the newest machine of that QEMU.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Hardware {
-    pub(crate) machine: String,
+    #[serde(flatten)]
+    pub(crate) board: Board,
     pub(crate) version: (i64, i64),
     /// The bus of each device that has an id.
     pub(crate) buses: BTreeMap<String, String>,
     /// It has an empty slot for a processor: see [`processors`].
     #[serde(default)]
     pub(crate) has_processor_slot: bool,
+    /// Its memory is a file of the node, and not one of QEMU: see [`memory`].
+    #[serde(default)]
+    pub(crate) has_aligned_memory: bool,
+}
+
+/// The type of a guest's machine, and the flags of its processor that not all releases give. Releases before 0.5.0 ignore keys that
+/// they do not know, and would run the guest on without its flags. So one with flags lacks the key that they need.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Board {
+    #[serde(rename = "machine")]
+    Plain(String),
+    #[serde(rename = "machine_with_cpu_flags")]
+    WithFlags(String, Vec<String>),
+}
+
+impl Board {
+    pub(crate) fn new(machine: String, flags: Vec<String>) -> Self {
+        match flags.is_empty() {
+            true => Board::Plain(machine),
+            false => Board::WithFlags(machine, flags),
+        }
+    }
+
+    fn machine(&self) -> &String {
+        let (Board::Plain(machine) | Board::WithFlags(machine, _)) = self;
+        machine
+    }
+
+    fn flags(&self) -> &[String] {
+        match self {
+            Board::Plain(_) => &[],
+            Board::WithFlags(_, flags) => flags,
+        }
+    }
 }
 
 impl Hardware {
-    /// Refuses what would be more than one value in a command line.
-    pub(crate) fn check(&self) -> Result<(), SpecError> {
+    /// Refuses what would be more than one value in a command line, and flags that this release does not give.
+    pub(crate) fn check(&self) -> Result<(), VmmError> {
+        if let Some(flag) = self.board.flags().iter().find(|flag| !cpu::is_known(flag)) {
+            return Err(VmmError::Move(format!(
+                "the guest's processor has the flag {flag:?}, which this node does not know: upgrade it"
+            )));
+        }
         let drives = self.drives().map(|(volume, _)| volume);
         let mut names = self
             .buses
             .values()
-            .chain([&self.machine])
+            .chain([self.board.machine()])
             .map(String::as_str)
             .chain(drives);
-        names.try_for_each(|name| check_name("device", name))
+        Ok(names.try_for_each(|name| check_name("device", name))?)
     }
 
     /// The CD-ROM drives: the volume that each has or had last, and its bus.
@@ -202,16 +240,13 @@ pub(crate) fn arguments(
     let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
     let memory = spec.memory.0 + extra_memory(accel, version);
     let smp = processors(spec, accel, running);
-    // Without `enforce`, QEMU leaves out the features of a model that this processor lacks.
-    let model = spec
-        .cpu_model()
-        .map_or("host".to_owned(), |model| format!("{model},enforce"));
-    let (accel, cpu) = match accel {
-        Accel::Kvm if spec.machine.windows => ("kvm", format!("{model},{HYPER_V}")),
-        Accel::Kvm => ("kvm", model),
-        Accel::Tcg => ("tcg", spec.cpu_model().unwrap_or("max").to_owned()),
+    let flags = match running {
+        Some(running) => running.board.flags().to_vec(),
+        None => cpu::new_flags(&spec.machine, accel, cpu::Maker::here()),
     };
-    let machine = running.map_or("q35", |running| &running.machine);
+    let cpu = cpu::option(spec, accel, &flags);
+    let accel = if accel == Accel::Kvm { "kvm" } else { "tcg" };
+    let machine = running.map_or("q35", |running| running.board.machine());
     let bus_of = |id: &str| running.and_then(|running| running.buses.get(id)).cloned();
     option("name", spec.name.clone());
     let smm = if spec.boot.secure { ",smm=on" } else { "" };
@@ -227,15 +262,12 @@ pub(crate) fn arguments(
     if let Some(uuid) = &spec.machine.uuid {
         option("uuid", uuid.clone());
     }
-    if spec.machine.windows {
+    if spec.machine.windows || spec.machine.time_zone.is_some() {
         option("rtc", "base=localtime,driftfix=slew".to_owned());
     }
     option("smp", smp);
     option("m", format!("{}K", memory >> 10));
-    option(
-        "object",
-        format!("memory-backend-memfd,id=mem0,size={memory},share=on"),
-    );
+    option("object", memory::object(memory, passed.memory));
     option("display", "none".to_owned());
     option(
         "qmp",

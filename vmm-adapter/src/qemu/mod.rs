@@ -10,7 +10,12 @@
 
 pub(crate) mod agent;
 mod arguments;
+mod clock;
+mod cpu;
 mod drives;
+pub(crate) mod findings;
+mod memory;
+mod models;
 mod monitor;
 mod moves;
 pub(crate) mod uefi;
@@ -36,7 +41,8 @@ use crate::{
     VmmName, VolumeSpec, backend,
 };
 use arguments::{
-    Hardware, SPARE_PORTS, arguments, chardev_id, device_id, last_port, parse_version, reconnect,
+    Hardware, SPARE_PORTS, arguments, chardev_id, device_id, extra_memory, last_port, parse_version,
+    reconnect,
 };
 
 const KIND: VmmName = VmmKind::Qemu.name();
@@ -102,6 +108,12 @@ impl Vmm for Qemu {
             chosen.map_err(|problem| self.profile.unsupported(problem))?;
         }
         uefi::of(spec)?;
+        if spec.machine.nested
+            && spec.accelerator != Accelerator::Tcg
+            && let Some(problem) = cpu::nesting_obstacle()
+        {
+            return Err(self.profile.unsupported(problem));
+        }
         spec.boot
             .tpm
             .as_ref()
@@ -230,6 +242,7 @@ pub(crate) fn needs(spec: &VmSpec, dir: &VmDir) -> Needs {
         has_modules: true,
         makes_sockets: true,
         keeps_memory: true,
+        time_zone: spec.machine.time_zone.as_deref().and_then(clock::variable),
         ..Needs::default()
     }
 }
@@ -263,7 +276,12 @@ impl Program {
             if let Some(flash) = &firmware {
                 uefi::provide_variables(flash, launch.spec, &launch.dir.uefi_variables())?;
             }
+            let is_aligned =
+                running.is_none_or(|running| running.has_aligned_memory) && !jail::is_script(&self.path);
+            let bytes = launch.spec.memory.0 + extra_memory(launch.accel, self.version);
+            let memory = is_aligned.then(|| memory::create(bytes)).transpose();
             Ok(Needs {
+                memory: memory.map_err(VmmError::io("creating the guest's memory", launch.dir.path()))?,
                 firmware: launch.spec.boot.firmware_for(launch.profile.kind()).cloned(),
                 reads: Vec::from_iter(firmware.iter().map(|flash| flash.code.clone())),
                 ..needs(launch.spec, launch.dir)
@@ -285,7 +303,8 @@ impl Program {
                 running,
             ))
         };
-        launch.run(command, needs, arguments, |process, _| bring_up(process))
+        let started = launch.run(command, needs, arguments, |process, _| bring_up(process));
+        started.map_err(|error| findings::advise(error, launch.spec))
     }
 }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::arguments::{Hardware, extra_memory};
-use super::{Monitor, Program, Qemu, drives};
+use super::arguments::{Board, Hardware, extra_memory};
+use super::{Monitor, Program, Qemu, cpu, drives, memory};
 use crate::lifecycle::Launch;
 use crate::mover::{
     Copying, DOWNTIME_MS, Frozen, Offer, POLL, STEP_TIMEOUT, accept, free_socket, pump, unmovable,
@@ -117,6 +117,16 @@ impl Mover for Qemu {
     }
 }
 
+/// The arguments of a VM's QEMU. Another release may have chosen them.
+fn command_line(dir: &VmDir) -> Result<Vec<String>, VmmError> {
+    let path = format!("/proc/{}/cmdline", dir.require_running()?.process.pid);
+    let bytes = std::fs::read(&path).map_err(VmmError::io("reading the command line of QEMU", &path))?;
+    Ok(String::from_utf8_lossy(&bytes)
+        .split('\0')
+        .map(str::to_owned)
+        .collect())
+}
+
 fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmError> {
     let mut monitor = Monitor::connect(dir)?;
     if let Some(volume) = monitor.disconnected()? {
@@ -141,8 +151,11 @@ fn hardware(dir: &VmDir, spec: &VmSpec, accel: Accel) -> Result<Hardware, VmmErr
     }
     let slots = monitor.ask("query-hotpluggable-cpus", json!({}))?;
     let is_empty = |slot: &Value| slot["qom-path"].is_null();
+    let machine = monitor.property("/machine", "type")?.replace("-machine", "");
+    let line = command_line(dir)?;
     let mut hardware = Hardware {
-        machine: monitor.property("/machine", "type")?.replace("-machine", ""),
+        board: Board::new(machine, cpu::flags_in(&line)),
+        has_aligned_memory: memory::is_aligned(&line),
         version: monitor.version,
         buses: Default::default(),
         has_processor_slot: slots.as_array().is_some_and(|slots| slots.iter().any(is_empty)),

@@ -13,7 +13,7 @@ use unibody_client::text::chain;
 use unibody_client::vm_control::GuestReport;
 use unibody_vmm_adapter::{Accel, Feature, Phase, VmSpec, VmState, Vmm, secure_firmware};
 
-use super::{Host, lock, memory, say_lost};
+use super::{Host, lock, say_lost, small_pages};
 use crate::vm_host::VmHost;
 
 /// A quiet VMM is asked after this time all the same. Its log cannot grow on a full disk.
@@ -94,7 +94,7 @@ impl Host {
         // The names are sorted.
         lock(&self.paused).retain(|name| running.binary_search(name).is_ok());
         lock(&self.quiet).retain(|name, _| running.binary_search(name).is_ok());
-        (listed.kept, listed.small_pages) = (kept, has_kvm.then(memory::small_pages).flatten());
+        (listed.kept, listed.small_pages) = (kept, has_kvm.then(small_pages).flatten());
         self.agents.retain(&running);
         let firmware = lock(&self.listed)
             .firmware

@@ -19,7 +19,6 @@ const BOOT: Duration = Duration::from_secs(60);
 const COPY: Duration = Duration::from_secs(24 * 3600);
 /// For so long after the timeout of its shutdown, a guest may run again without a check of the memory that it had.
 const RESTART: Duration = Duration::from_secs(600);
-const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// What the kernel's figure for the available memory does not show. Each entry has the time at which it expires.
 #[derive(Default)]
@@ -167,14 +166,6 @@ impl Drop for Booking<'_> {
     fn drop(&mut self) {
         self.0.release_memory(self.1);
     }
-}
-
-/// Why guests get no huge pages on this machine, and what to do.
-pub fn small_pages() -> Option<String> {
-    let setting = std::fs::read_to_string(HUGE_PAGES).ok()?;
-    (setting.contains("[never]") || setting.contains("[deny]")).then(|| {
-        format!("guests get no huge pages, which slows them down: run `echo advise >{HUGE_PAGES}`, as the package does at each boot")
-    })
 }
 
 #[cfg(test)]

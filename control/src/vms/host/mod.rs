@@ -5,6 +5,7 @@
 
 mod agents;
 mod drives;
+mod huge_pages;
 mod listing;
 mod memory;
 mod moves;
@@ -23,8 +24,8 @@ use std::time::{Duration, Instant};
 
 use agents::Agents;
 use anyhow::Context;
+pub use huge_pages::small_pages;
 use listing::{Listed, Quiet};
-pub use memory::small_pages;
 use node::{Node, lock};
 use services::Services;
 use unibody_client::api::Problem;

@@ -138,6 +138,42 @@ fn windows_gets_local_time_and_hyper_v() {
     assert!(line(&spec).contains("-cpu host,hv-relaxed,") && line(&spec).contains("-rtc base=localtime"));
 }
 
+/// The hardware of a running guest, as JSON with these keys besides.
+fn running(keys: &str) -> Hardware {
+    serde_json::from_str(&format!(r#"{{"version":[7,2],"buses":{{}},{keys}}}"#)).unwrap()
+}
+
+#[test]
+fn a_running_windows_keeps_the_flags_of_its_start() {
+    let mut spec = spec();
+    spec.machine.windows = true;
+    let (dir, passed) = (RuntimeRoot::new("/r").vm("v"), Passed::default());
+    let line = |running| arguments(&spec, Accel::Kvm, &dir, &passed, None, (7, 2), running);
+    let processor = |line: Vec<String>| line.into_iter().skip_while(|word| word != "-cpu").nth(1).unwrap();
+
+    let released = running(r#""machine":"pc-q35-7.2""#);
+    assert!(!released.has_aligned_memory);
+    assert_eq!(
+        processor(line(Some(&released))),
+        "host,hv-relaxed,hv-vapic,hv-spinlocks=0x1fff,hv-vpindex,hv-runtime,hv-time,hv-synic,hv-stimer"
+    );
+
+    let board = Board::new("pc-q35-7.2".into(), cpu::flags_in(&line(None)));
+    let sent = serde_json::json!(Hardware {
+        board,
+        ..running(r#""machine":"""#)
+    });
+    assert!(sent.get("machine").is_none(), "an older node must refuse it");
+    assert_eq!(serde_json::json!(released)["machine"], "pc-q35-7.2");
+    let arrived: Hardware = serde_json::from_value(sent).unwrap();
+    arrived.check().unwrap();
+    assert_eq!(processor(line(Some(&arrived))), processor(line(None)));
+    assert!(processor(line(None)).ends_with("vmx=off,svm=off"));
+
+    let foreign = running(r#""machine_with_cpu_flags":["pc-q35-7.2",["hv-ipi,hv-passthrough"]]"#);
+    assert!(foreign.check().unwrap_err().to_string().contains("upgrade it"));
+}
+
 #[test]
 fn a_machine_that_is_filled_one_by_one_has_a_slot_for_every_device() {
     for first in 1..=VOLUMES_MAX {

@@ -160,6 +160,10 @@ fn warn(spec: &VmSpec, vm: &Description, warnings: &mut Vec<String>) {
             "with the guest agent, Windows counts each snapshot as a full backup, which breaks the chain of its own backups: set the agent's registry value VssOption to 5",
         ),
         (
+            vm.is_windows,
+            "its clock has the time zone of its node, and it cannot run Hyper-V: machine.time_zone and machine.nested change that",
+        ),
+        (
             vm.has_tpm,
             "its TPM is new and empty: suspend BitLocker before the export, or have the recovery key at hand",
         ),
