@@ -10,7 +10,7 @@ use unibody_harness::moves::guest_memory;
 use unibody_harness::{each, program_path, words};
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run};
+use super::common::{Cluster, can_run, wait};
 
 /// Whether the memory of a guest is the node's file, and is mapped where it can have huge pages.
 fn has_aligned_memory(cluster: &Cluster, node: usize, name: &str) -> bool {
@@ -120,6 +120,11 @@ fn a_guest_has_the_clock_of_its_zone_and_a_model_that_doctor_lists() {
     }
     let ahead = (clock(&cluster, "east") + 24 * 60 - clock(&cluster, "west")) % (24 * 60);
     assert_eq!((ahead + 15) / 30, 11, "India is 11 half hours ahead of UTC");
-    let error = cluster.start_vm(1, "wrong").unwrap_err();
-    assert!(error.contains("`unibody doctor` lists"), "{error}");
+    // The command would wait for a minute, while the node tries again.
+    let mut start = cluster.begin(1, &words("vm start wrong"));
+    wait("the status says where the models are listed", || {
+        let status = cluster.run(1, &words("vm status wrong"));
+        status.contains("`unibody doctor` lists").then_some(())
+    });
+    start.kill().and_then(|()| start.wait()).unwrap();
 }
