@@ -124,6 +124,15 @@ pub struct HashStatus {
     pub stripes_differing: u64,
 }
 
+/// The features of a vhost-user connection. Each has the bit that its specification gives it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NegotiatedStatus {
+    /// Those of virtio-blk.
+    pub virtio: u64,
+    /// Those of the vhost-user protocol.
+    pub protocol: u64,
+}
+
 /// The status of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStatus {
@@ -200,6 +209,9 @@ pub struct VolumeStatus {
     /// The hashing of all replicas, during a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashes: Option<Box<HashStatus>>,
+    /// The features that its VMM or other client has negotiated, while one is connected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub negotiated: Option<NegotiatedStatus>,
     /// Further counters by name.
     #[serde(default)]
     #[schema(value_type = std::collections::BTreeMap<String, u64>)]

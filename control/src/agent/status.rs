@@ -198,6 +198,10 @@ pub(crate) fn volume_status(
         status
             .counters
             .extend([("connected", u64::from(export.connected()))]);
+        let unibody_dataplane::frontend::Negotiated { virtio, protocol } = shared.negotiated();
+        status.negotiated = export
+            .connected()
+            .then_some(unibody_client::status::NegotiatedStatus { virtio, protocol });
     }
     status
 }

@@ -13,6 +13,7 @@
 //! any I/O: the reactor executes each [`Request`].
 
 mod device;
+mod features;
 mod fuzz;
 mod guest;
 mod inflight;
@@ -32,6 +33,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use device::{Handle, Return, SavedExport};
+pub use features::Negotiated;
 #[cfg(test)]
 pub(crate) use fuzz::Guest;
 pub use fuzz::fuzz_chain;
@@ -157,6 +159,7 @@ pub struct Shared {
     is_moving: AtomicBool,
     /// See [`Handle::disturbances`].
     disturbances: AtomicU64,
+    negotiated: Mutex<Negotiated>,
     /// See [`Counters`].
     pub counters: Counters,
     /// See [`Traffic`].
@@ -172,6 +175,7 @@ impl Shared {
             is_held: AtomicBool::new(false),
             is_moving: AtomicBool::new(false),
             disturbances: AtomicU64::new(0),
+            negotiated: Mutex::default(),
             counters: Counters::default(),
             traffic: Traffic::default(),
             serial: serial(&config.name),
@@ -200,6 +204,15 @@ impl Shared {
     /// until a front end has read the field.
     pub(crate) fn write_back(&self) -> bool {
         self.write_back.load(Ordering::Relaxed)
+    }
+
+    /// The features of the present or last connection.
+    pub fn negotiated(&self) -> Negotiated {
+        *lock(&self.negotiated)
+    }
+
+    fn set_negotiated(&self, features: Negotiated) {
+        *lock(&self.negotiated) = features;
     }
 
     fn is_held(&self) -> bool {

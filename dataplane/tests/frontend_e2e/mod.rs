@@ -2,5 +2,6 @@
 //! The data plane behind it keeps its data in memory.
 
 mod blkio_client;
+mod other_vmms;
 mod plane;
 pub(crate) mod protocol;

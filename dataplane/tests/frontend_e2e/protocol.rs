@@ -155,7 +155,7 @@ fn connect(path: &Path) -> (Frontend, Driver) {
 }
 
 /// A device of 1 MiB: its directory, its socket, its plane and its export.
-fn served() -> (TempDir, PathBuf, Arc<TestPlane>, Export) {
+pub(super) fn served() -> (TempDir, PathBuf, Arc<TestPlane>, Export) {
     let dir = tempfile::tempdir().unwrap();
     let (path, plane) = (dir.path().join("disk.sock"), TestPlane::new(1 << 20));
     let export = Export::new(DeviceId(1), config(1 << 20), &path, plane.clone()).unwrap();
@@ -430,6 +430,8 @@ fn configuration_cache_mode_and_resize() {
     );
     // Windows' driver has room for 16 ranges of a discard, and does not check that.
     assert_eq!([&now[40..44], &now[52..56]], [16u32.to_le_bytes(); 2]);
+    // It reports the alignment as the unit of thin provisioning, and Windows fails to optimise with a small one.
+    assert_eq!(now[44..48], 128u32.to_le_bytes());
     // Cloud Hypervisor up to 50.2 reads the same configuration at another offset.
     let other = frontend.get_config(0x100, 60, flags, &[0; 60]).unwrap().1;
     assert_eq!(other, now);

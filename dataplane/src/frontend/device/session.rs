@@ -23,25 +23,15 @@ use vhost::vhost_user::{Error, GpuBackend, Result, VhostUserBackendReqHandlerMut
 use vrings::Vring;
 
 use super::Device;
+use crate::frontend::features::{
+    F_BLK_SIZE, F_CONFIG_WCE, F_DISCARD, F_EVENT_IDX, F_FLUSH, F_INDIRECT, F_LOG_ALL, F_MQ, F_PROTOCOL, F_RO,
+    F_SEG_MAX, F_TOPOLOGY, F_VERSION_1, F_WRITE_ZEROES, Negotiated,
+};
 use crate::frontend::guest::{Mapping, Region, is_eventfd};
 use crate::frontend::inflight::{self, Resumed};
 use crate::frontend::page_log::PageLog;
 use crate::frontend::{MemoryTable, RANGE_SECTORS_MAX, RANGES_MAX, REGIONS_MAX, SECTOR, Shared, count};
-
-const F_SEG_MAX: u64 = 1 << 2;
-const F_RO: u64 = 1 << 5;
-const F_BLK_SIZE: u64 = 1 << 6;
-const F_FLUSH: u64 = 1 << 9;
-const F_TOPOLOGY: u64 = 1 << 10;
-const F_CONFIG_WCE: u64 = 1 << 11;
-const F_MQ: u64 = 1 << 12;
-const F_DISCARD: u64 = 1 << 13;
-const F_WRITE_ZEROES: u64 = 1 << 14;
-const F_LOG_ALL: u64 = 1 << 26;
-const F_INDIRECT: u64 = 1 << 28;
-const F_EVENT_IDX: u64 = 1 << 29;
-const F_PROTOCOL: u64 = 1 << 30;
-const F_VERSION_1: u64 = 1 << 32;
+use crate::ids::EXTENT;
 
 /// Segments of data a request may have, as told to the driver.
 const SEG_MAX: u32 = 126;
@@ -49,6 +39,9 @@ const SEG_MAX: u32 = 126;
 /// 16, and overwrites its own memory beyond that. Guests that an earlier version has started still send [`RANGES_MAX`].
 const RANGES_OFFERED: u32 = 16;
 const _: () = assert!(RANGES_OFFERED as usize <= RANGES_MAX);
+/// The unit of discards in sectors, as told to the driver: an extent. With a smaller one Windows optimises very slowly, or fails to.
+/// Discards of any alignment are accepted.
+const DISCARD_ALIGNMENT: u32 = (EXTENT as u64 / SECTOR) as u32;
 /// Largest device configuration that vhost-user can carry, bytes.
 const CONFIG_MAX: usize = 256;
 /// Where the cache mode is in the configuration.
@@ -81,6 +74,7 @@ impl Session {
     pub(crate) fn new(device: &Arc<Device>) -> Self {
         let shared = Arc::clone(&device.shared);
         let queues = usize::from(shared.config.queues_max);
+        shared.set_negotiated(Negotiated::default());
         Session {
             device: Arc::clone(device),
             shared,
@@ -155,7 +149,7 @@ impl Session {
         put(34, &self.shared.config.queues_max.to_le_bytes());
         put(36, &RANGE_SECTORS_MAX.to_le_bytes());
         put(40, &RANGES_OFFERED.to_le_bytes());
-        put(44, &8u32.to_le_bytes());
+        put(44, &DISCARD_ALIGNMENT.to_le_bytes());
         put(48, &RANGE_SECTORS_MAX.to_le_bytes());
         put(52, &RANGES_OFFERED.to_le_bytes());
         put(56, &[1]);
@@ -197,6 +191,7 @@ impl Session {
         self.vrings.fill_with(Vring::default);
         (self.log, self.log_file) = (None, None);
         self.features = 0;
+        self.publish_features();
         // Keep the cache mode: after a reset, a front end may still show the guest the mode that it chose. A guest that
         // does not flush needs every write to be durable, while an unneeded flush only costs time.
         self.update_write_through();
@@ -222,6 +217,13 @@ impl Session {
 
     pub(crate) fn memory(&self) -> Arc<MemoryTable> {
         Arc::clone(&self.memory)
+    }
+
+    fn publish_features(&self) {
+        self.shared.set_negotiated(Negotiated {
+            virtio: self.features,
+            protocol: self.protocol,
+        });
     }
 
     fn update_write_through(&self) {
@@ -256,6 +258,7 @@ impl VhostUserBackendReqHandlerMut for Session {
             return Err(self.refuse(format_args!("features {unknown:#x} were not offered")));
         }
         self.features = features;
+        self.publish_features();
         self.update_write_through();
         Ok(())
     }
@@ -375,6 +378,7 @@ impl VhostUserBackendReqHandlerMut for Session {
             return Err(self.refuse(format_args!("protocol features {unknown:#x} were not offered")));
         }
         self.protocol = features;
+        self.publish_features();
         Ok(())
     }
 

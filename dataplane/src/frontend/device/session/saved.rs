@@ -121,6 +121,7 @@ impl Session {
     /// Makes a new session of a held device continue a saved one.
     pub(crate) fn restore(&mut self, saved: &SavedSession, fds: &[OwnedFd]) -> io::Result<()> {
         (self.features, self.protocol) = (saved.features, saved.protocol);
+        self.publish_features();
         (self.owned, self.begun) = (saved.owned, saved.begun);
         for &(region, file) in &saved.memory {
             let table = self.map(&self.memory(), region, kept(fds, file)?.into());
