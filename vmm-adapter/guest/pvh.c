@@ -10,6 +10,7 @@
    work TOKEN    writes, flushes and reads back without end, with new content in each round, and prints each round's number
    roam TOKEN    is a silent `work` that also checks its memory, answers `call`, and fails if it boots a second time
    call MAC      needs no disk: it sends frames to a roaming guest, and prints a dot for each answer
+   relay TOKEN   checks what its last boot wrote, writes anew, and then times a checked load without end
 
    The guest does as little as possible, because it also has to run where every instruction of the processor is emulated. It
    polls the used ring and takes no interrupt except that of the power button. It uses one queue, one request at a time, and 4
@@ -389,14 +390,15 @@ static void __attribute__((noreturn)) release_devices(const char *tables)
 }
 
 #include "moves.h"
+#include "relay.h"
 
 void guest_main(const u32 *info)
 {
     const char *line = (const char *)info[6]; /* cmdline_paddr; its upper half is zero below 4 GiB */
     if (info[0] != 0x336ec578) fail("no start info", info[0]);
     while (*line == ' ') line++;
-    enum { WRITE, HOLD, LIVE, SAVE, WORK, YIELD, VERIFY, ROAM, CALL, MODES };
-    static const char *const modes[MODES] = { "write ", "hold ", "live ", "save ", "work ", "yield ", "verify ", "roam ", "call " };
+    enum { WRITE, HOLD, LIVE, SAVE, WORK, YIELD, VERIFY, ROAM, CALL, RELAY, MODES };
+    static const char *const modes[MODES] = { "write ", "hold ", "live ", "save ", "work ", "yield ", "verify ", "roam ", "call ", "relay " };
     const char *token = 0;
     u32 mode = 0;
     while (mode < MODES && !(token = after(line, modes[mode]))) mode++;
@@ -416,6 +418,7 @@ void guest_main(const u32 *info)
     u32 stride = sectors / BLOCKS & ~7u;
     if (!stride) fail("the disk is too small", sectors);
     if (mode == ROAM) roam(seed, stride, has_nic);
+    if (mode == RELAY) relay(seed, stride);
     for (u32 round = 1; mode == WORK; round++) {
         write_blocks(seed + round, stride);
         verify_blocks(seed + round, stride);

@@ -6,6 +6,7 @@ const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:60em;mar
     .numbers :is(td,th)+*{text-align:right}th{white-space:nowrap}td,li{overflow-wrap:anywhere}td[class]{white-space:nowrap}.Reported,small{color:#666}small{font-size:1em}\
     .Holds{color:#14692e}.Fails{color:#b3261e;font-weight:bold}.NotJudged{color:#8a5a00}\
     .bar{width:24em}.bar i{float:left;height:1.4em}\
+    .compared td{white-space:nowrap}.compared i{display:block;height:.5em;margin-left:auto;background:#0072b2}.wide{overflow-x:auto}\
     svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.5}line{stroke:#ddd}line.step{stroke:#999;stroke-dasharray:3 3}";
 
 pub(crate) fn escape(text: &str) -> String {

@@ -38,7 +38,7 @@ fn ask<T: DeserializeOwned>(client: &Client, node: &str, request: &LocalRequest)
 }
 
 /// Repeats a step until it succeeds. Returns its last error after `timeout`.
-fn retry<T>(caller: &Caller, timeout: Duration, mut step: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn retry<T>(caller: &Caller, timeout: Duration, mut step: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + timeout;
     loop {
         caller.check()?;
@@ -119,7 +119,7 @@ fn check_opening(status: &ClusterStatus, node: &str, pause_max_ms: u64) -> Resul
 }
 
 /// Restarts a node, and returns the pause of its guests.
-fn restart(client: &Client, caller: &Caller, node: &str) -> Result<u64> {
+pub(crate) fn restart(client: &Client, caller: &Caller, node: &str) -> Result<u64> {
     let status = || ask::<RestartStatus>(client, node, &LocalRequest::RestartStatus);
     let (old, end) = (status()?.process, Instant::now() + BUSY_TIMEOUT);
     loop {

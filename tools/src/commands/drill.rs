@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 use unibody_client::layout::{Code, Scheme};
 use unibody_client::tasks::{self, Drilling};
-use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, check_work};
+use unibody_jobs::drill::{Drill, INTERRUPTED, Kind, Machines, VIA_DEFAULT, check_work};
 use unibody_jobs::load::work::Work;
 use unibody_jobs::task::Files;
 
@@ -37,7 +37,7 @@ fn kind() -> impl TypedValueParser<Value = Rehearsed> {
             "A node loses power, and its unflushed writes. Only with --demo",
         ),
         ("network", "A node stops answering"),
-        ("vmm", "A VM is swapped from QEMU to Cloud Hypervisor and back"),
+        ("vmm", "A VM is swapped between VMMs, which are compared"),
         ("move", "A VM is live-migrated to each other node and back"),
         (
             "rescue",
@@ -82,7 +82,7 @@ pub(crate) struct DrillArgs {
     #[arg(long, conflicts_with = "demo")]
     network: Option<String>,
     /// With `move`: the VMM [default: the node chooses].
-    #[arg(long, value_parser = ["cloud-hypervisor", "qemu"])]
+    #[arg(long, value_name = "NAME")]
     vmm: Option<String>,
     /// A volume that takes part too, with its own guest as its load. It gets its disks back at the end.
     #[arg(long = "volume", value_name = "VOLUME")]
@@ -115,9 +115,13 @@ pub(crate) struct DrillArgs {
     /// Whether timings affect the verdict [default: judge; report with --demo].
     #[arg(long, value_enum)]
     timing: Option<Timing>,
-    /// With `vmm`: the VMM to swap to. With `qemu` the VM is restarted instead.
-    #[arg(long, default_value = "cloud-hypervisor", value_parser = ["cloud-hypervisor", "qemu"])]
+    /// With `vmm`: the VMMs to compare, by the names that `unibody vm vmms` lists. A single one is compared with QEMU.
+    #[arg(long, value_name = "NAME,...", default_value = VIA_DEFAULT)]
     via: String,
+    /// With `vmm`: boot this Linux kernel, and measure with this machine's fio [default: a built-in guest with one request in
+    /// flight].
+    #[arg(long, value_name = "FILE", conflicts_with = "detach")]
+    kernel: Option<PathBuf>,
     /// Also write the certificate as one HTML page, with charts.
     #[arg(long, value_name = "FILE", conflicts_with = "detach")]
     html: Option<PathBuf>,
@@ -163,6 +167,7 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
         idle: args.idle,
         judges_times: args.timing.map(|timing| timing == Timing::Judge),
         via: args.via,
+        kernel: args.kernel,
         to: args.to,
         vmm: args.vmm,
         network: args.network.or(default).filter(|name| name != "none"),
@@ -190,7 +195,11 @@ pub(crate) fn run(args: DrillArgs, out: Out) -> Result<ExitCode> {
     let count = args
         .code
         .map_or(demo::nodes::NODES, |scheme| scheme.width() as usize + 1);
-    let found = |(dir, _): &(PathBuf, _)| Cluster::found(dir, count, &demo::all_cores(), &["--faults"]);
+    let options: &[_] = match drill.kernel {
+        Some(_) => &["--faults", "--memory", "1G"],
+        None => &["--faults"],
+    };
+    let found = |(dir, _): &(PathBuf, _)| Cluster::found(dir, count, &demo::all_cores(), options);
     let mut demo = place.as_ref().map(found).transpose()?;
     let client = match &demo {
         Some(demo) => demo.client.clone(),
@@ -210,7 +219,7 @@ fn run_disaster(disaster: Disaster, args: &DrillArgs, out: Out) -> Result<ExitCo
         "this drill destroys a cluster, so it starts its own: add --demo. `unibody standby test` tries a real standby"
     );
     let has_flags = [&args.victim, &args.to, &args.vmm] != [&None; 3]
-        || [&args.load, &args.html] != [&None; 2]
+        || [&args.load, &args.html, &args.kernel] != [&None; 3]
         || [args.size, args.seconds, args.back] != [None; 3]
         || args.code.is_some()
         || args.mirror != 2
@@ -224,6 +233,10 @@ fn as_task(drill: Drill) -> Result<tasks::Work> {
     ensure!(
         drill.work.is_none(),
         "a drill that runs as a task has the default load: leave out --load, or run it on a node without --detach"
+    );
+    ensure!(
+        drill.kernel.is_none(),
+        "a drill that runs as a task has the built-in guest: leave out --kernel, or run it on a node"
     );
     Ok(tasks::Work::Drill(Drilling {
         kind: output::word(drill.kind),

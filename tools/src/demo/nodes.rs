@@ -51,7 +51,10 @@ impl Cluster {
             let flags = [
                 "--dir", &home, "--name", &name, "--listen", &listen, "--disk", &disk,
             ];
-            let more = ["--memory", "256M", "--cores", &core];
+            let mut more = vec!["--cores", &core];
+            if !options.contains(&"--memory") {
+                more.extend(["--memory", "256M"]);
+            }
             let all = [&["node"], how, &flags, &more, options].concat();
             Process::start(all, &log(dir, node))
         };
@@ -126,6 +129,10 @@ impl Machines for Cluster {
             true => self.restart(number(node)?),
             false => self.kill(number(node)?),
         }
+    }
+
+    fn process_of(&self, node: &str) -> Option<u32> {
+        self.nodes[number(node).ok()?].as_ref().map(Process::pid)
     }
 
     fn set_frozen(&mut self, node: &str, is_frozen: bool) -> Result<()> {

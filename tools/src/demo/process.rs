@@ -133,6 +133,10 @@ impl Process {
         Ok(())
     }
 
+    pub(super) fn pid(&self) -> u32 {
+        self.pid
+    }
+
     fn child(&self) -> Result<Child> {
         things().children.remove(&self.pid).context("the node is gone")
     }

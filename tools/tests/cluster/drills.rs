@@ -23,7 +23,7 @@ fn load(dir: &std::path::Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-fn verdicts(certificate: &Value) -> Vec<String> {
+pub(super) fn verdicts(certificate: &Value) -> Vec<String> {
     let rows = certificate["rows"]
         .as_array()
         .unwrap_or_else(|| panic!("{certificate}"))
@@ -55,7 +55,7 @@ fn assert_holds(certificate: &Value) {
     assert_eq!(curve[curve.len() - 1]["bytes_with_one_copy"], 0);
 }
 
-fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
+pub(super) fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
     let home = cluster.home(1);
     let mut command = cluster.command(1, &[&["drill"], arguments, &SMALL].concat());
     command.env_remove("UNIBODY_NODE").args([
@@ -70,7 +70,7 @@ fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
 }
 
 /// Runs a drill. Returns its exit status and its JSON.
-fn certify(mut command: Command) -> (i32, Value) {
+pub(super) fn certify(mut command: Command) -> (i32, Value) {
     let output = command.arg("--json").stderr(Stdio::inherit()).output().unwrap();
     (
         output.status.code().unwrap(),
@@ -278,13 +278,13 @@ fn demo(arguments: &[&str]) -> (i32, Value) {
         .args(["--demo", "--load", &load(dir.path())]);
     command.arg("--html").arg(&page);
     let result = certify(command);
-    // A swap copies nothing, so it has no chart of that.
-    assert_eq!(
-        std::fs::read_to_string(page).unwrap().matches("<svg").count(),
-        if arguments[0] == "vmm" { 2 } else { 3 },
-        "{}",
-        result.1
-    );
+    let page = std::fs::read_to_string(page).unwrap();
+    // The drill of VMMs has a chart of copying only if a poll has met the resync after a kill.
+    let has_all = match (arguments[0], page.matches("<svg").count()) {
+        ("vmm", charts) => charts >= 2 && page.contains("<th>IOPS<th>p99 µs<th>CPU µs"),
+        (_, charts) => charts == 3,
+    };
+    assert!(has_all, "{}", result.1);
     result
 }
 
@@ -327,18 +327,28 @@ fn the_guest_finds_its_data_after_each_swap() {
         );
     }
     let (status, certificate) = demo(&["vmm", "--via", via]);
-    assert_eq!(
-        verdicts(&certificate),
-        [
-            "acknowledged writes holds",
-            "replicas holds",
-            "swap holds",
-            "swap holds"
-        ],
-        "{}",
+    let expected = [
+        "acknowledged writes holds",
+        "replicas holds",
+        "swap holds",
+        "swap holds",
+        "VMM qemu holds",
+    ];
+    assert!(
+        status == 0 && verdicts(&certificate)[..5] == expected,
+        "{} {}",
+        certificate["rows"],
         certificate["interrupted"]
     );
-    assert_eq!(status, 0);
+    let swaps = each(&certificate["outages"]).map(|swap| [&swap["from"], &swap["to"]]);
+    assert!(swaps.eq([["qemu", via], [via, "qemu"]]));
+    for vmm in each(&certificate["vmms"]) {
+        super::vmm_drills::assert_measured(vmm);
+        assert!(
+            vmm["upgrade"] == "goes-on" && vmm["kill"] == "goes-on" && vmm["node_cpu_us"].is_f64(),
+            "{vmm}"
+        );
+    }
 }
 
 pub(crate) fn drill_moves(vmm: VmmKind) {

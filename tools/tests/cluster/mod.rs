@@ -22,6 +22,7 @@ mod tasks;
 mod upgrade;
 mod upkeep;
 mod vm;
+mod vmm_drills;
 mod waits;
 
 use std::path::Path;

@@ -306,7 +306,7 @@ pub struct Drilling {
     pub idle: bool,
     /// Whether times count for the verdict. Without it they do.
     pub judges_times: Option<bool>,
-    /// For `vmm`: the VMM to swap to.
+    /// For `vmm`: the VMM to swap to, or several to compare, separated by commas.
     pub via: Option<String>,
     /// For `move`: the only node that the VM visits.
     pub to: Option<String>,

@@ -112,7 +112,17 @@ impl Member {
         if let Some(vm) = state.moving_on(self.context.me).or(self.vms.busy()) {
             return Err(format!("VM {vm} is being started, stopped or moved: try again"));
         }
-        if state.running_drill().is_some() {
+        // The drill of VMMs on nodes of its own restarts the node of its VM, whose disks it has named for that.
+        let is_rehearsed = |drill: &unibody_state::Drill| {
+            let is_own = |disk| {
+                state
+                    .disks
+                    .get(disk)
+                    .is_some_and(|disk| disk.node == self.context.me)
+            };
+            state.vms.contains_key(&drill.name) && drill.step.disks.iter().any(is_own)
+        };
+        if state.running_drill().is_some_and(|drill| !is_rehearsed(drill)) {
             return Err("a drill is running: wait for it to finish".into());
         }
         if !self.agent.is_current || self.restart.held_at.is_some() {

@@ -9,6 +9,7 @@ use unibody_client::text::size;
 
 use super::Kind;
 use super::bound::{Bound, COPYING_MIN, Rebuild};
+use super::comparison::Comparison;
 use super::forecast::Forecast;
 use super::plan::Plan;
 use super::trips::{self, Trip};
@@ -59,7 +60,7 @@ impl Verdict {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
-    pub(super) name: &'static str,
+    pub(super) name: String,
     pub(super) verdict: Verdict,
     pub(super) text: String,
 }
@@ -226,6 +227,8 @@ pub struct Certificate {
     pub(super) shares: Vec<DiskShare>,
     pub(super) forecast: Option<Forecast>,
     pub(super) outages: Vec<Outage>,
+    #[serde(flatten)]
+    pub(super) comparison: Comparison,
     pub(super) moves: Vec<Trip>,
     longest_pause_s: f64,
     pub(super) exposure_byte_seconds: f64,
@@ -530,11 +533,19 @@ impl Certificate {
             }
         };
         let rows = found.into_iter().map(|(name, is_judged, (holds, text))| Row {
-            name,
+            name: name.into(),
             verdict: verdict(is_judged, holds),
             text,
         });
-        (self.rows, self.longest_pause_s) = (rows.collect(), pause);
+        let vmms = self.comparison.vmms.iter().map(|vmm| {
+            let (holds, text) = vmm.judge();
+            Row {
+                name: format!("VMM {}", vmm.name),
+                verdict: Verdict::of(holds),
+                text,
+            }
+        });
+        (self.rows, self.longest_pause_s) = (rows.chain(vmms).collect(), pause);
         self.holds = self.status() == 0;
     }
 
@@ -555,8 +566,8 @@ impl Certificate {
     pub(super) fn summary(&self) -> String {
         let names = |verdict| {
             let rows = self.rows.iter().filter(|row| row.verdict == verdict);
-            let rows = rows.filter(|row| ![EXPOSURE, FORECAST].contains(&row.name));
-            rows.map(|row| row.name).collect::<Vec<_>>().join(", ")
+            let rows = rows.filter(|row| ![EXPOSURE, FORECAST].contains(&&*row.name));
+            rows.map(|row| &*row.name).collect::<Vec<_>>().join(", ")
         };
         match (self.status(), &self.interrupted) {
             (0, _) => match &*names(Verdict::Reported) {
@@ -586,6 +597,7 @@ impl Certificate {
                 .iter()
                 .map(|row| format!("{:20} {:11} {}", row.name, row.verdict.word(), row.text)),
         );
+        lines.extend(self.comparison.lines());
         lines.push(String::new());
         for [name, cells @ ..] in [Phase::HEADINGS.map(String::from)]
             .into_iter()

@@ -3,19 +3,23 @@
 //!
 //! * `plan`: chooses what fails, and refuses a drill that cannot be done; `session`: the drill's record in the cluster, and the
 //!   measurements over time
-//! * `failure`: the drills of a disk, a node, the network and the power; `swap`: that of the VMM; `moves`, `trips`: that of a move
-//! * `bound`: the least time that a rebuild can take; `forecast`: that of a real failure; `certificate`: the verdict; `page`: the same as HTML
+//! * `failure`: the drills of a disk, a node, the network and the power; `vmms`: that of VMMs; `moves`, `trips`: that of a move
+//! * `bound`: the least time that a rebuild can take; `forecast`: that of a real failure; `certificate`: the verdict; `page`: the same as HTML;
+//!   `comparison`: their part about VMMs
 
 mod bound;
 mod certificate;
+mod comparison;
 mod failure;
 mod forecast;
 mod moves;
 mod page;
 mod plan;
 mod session;
-mod swap;
 mod trips;
+mod vmms;
+
+use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 pub use certificate::{Certificate, INTERRUPTED};
@@ -25,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use session::Session;
 use unibody_client::Client;
 use unibody_client::layout::Scheme;
+pub use vmms::VIA_DEFAULT;
 
 use crate::caller::Caller;
 use crate::load::work::Work;
@@ -41,7 +46,7 @@ pub enum Kind {
     Power,
     /// A node stops answering.
     Network,
-    /// A VM is swapped from QEMU to Cloud Hypervisor and back.
+    /// A VM is swapped between VMMs, which are compared.
     Vmm,
     /// A running VM moves to each other node and back.
     Move,
@@ -81,8 +86,10 @@ pub struct Drill {
     pub idle: bool,
     /// Whether times count for the verdict. Without it they do, except with [`Machines`].
     pub judges_times: Option<bool>,
-    /// For [`Kind::Vmm`]: the VMM to swap to.
+    /// For [`Kind::Vmm`]: the names of the VMMs, separated by commas.
     pub via: String,
+    /// For [`Kind::Vmm`]: a Linux kernel for the guest. Without it the guest is the built-in one.
+    pub kernel: Option<PathBuf>,
     /// For [`Kind::Move`]: the only node that the VM visits.
     pub to: Option<String>,
     /// For [`Kind::Move`]: the VMM, unless the node is to choose.
@@ -95,6 +102,8 @@ pub struct Drill {
 pub trait Machines {
     /// Kills a node, or starts it again.
     fn set_running(&mut self, node: &str, runs: bool) -> Result<()>;
+    /// The id of a node's process, while it runs.
+    fn process_of(&self, node: &str) -> Option<u32>;
     /// Stops the process of a node, or lets it go on.
     fn set_frozen(&mut self, node: &str, is_frozen: bool) -> Result<()>;
 }
@@ -110,8 +119,12 @@ impl Drill {
             self.kind == Kind::Move || self.to.is_none() && self.vmm.is_none() && self.network.is_none(),
             "only `drill move` takes --to, --vmm and --network"
         );
+        match self.kind {
+            Kind::Vmm => drop(vmms::route(&self.via)?),
+            _ => ensure!(self.kernel.is_none(), "only `drill vmm` takes --kernel"),
+        }
         ensure!(
-            !self.kind.has_guest() || !unibody_vmm_adapter::guest::KERNEL.is_empty(),
+            !self.kind.has_guest() || self.kernel.is_some() || !unibody_vmm_adapter::guest::KERNEL.is_empty(),
             "the drill's guest was not built, because gcc or ld was missing: install them, and build the program again"
         );
         let has_failure = self.victim.is_some()
@@ -145,13 +158,13 @@ impl Drill {
             targets = moves::targets(self, client, &status)?;
         }
         let plan = plan::plan(self, machines.is_some(), &status)?;
-        if self.kind == Kind::Vmm {
-            swap::check(client, &plan.here, &self.via)?;
-        }
+        let relay = (self.kind == Kind::Vmm)
+            .then(|| vmms::Relay::new(self, client, &plan))
+            .transpose()?;
         let mut session = Session::begin(client.clone(), plan, caller.clone())?;
-        let result = match self.kind {
-            Kind::Vmm => swap::run(&mut session, &self.via),
-            Kind::Move => moves::run(&mut session, self, &targets),
+        let result = match (relay, self.kind) {
+            (Some(relay), _) => relay.run(&mut session, machines),
+            (_, Kind::Move) => moves::run(&mut session, self, &targets),
             _ => failure::run(&mut session, machines),
         };
         Ok(session.end(result))

@@ -172,7 +172,7 @@ pub fn render(certificate: &Certificate) -> String {
     let row = |row: &super::certificate::Row| {
         format!(
             r#"<tr><th>{}<td class="{:?}">{}<td>{}"#,
-            row.name,
+            escape(&row.name),
             row.verdict,
             row.verdict.word(),
             escape(&row.text)
@@ -227,7 +227,7 @@ pub fn render(certificate: &Certificate) -> String {
         certificate.date.replacen('T', " ", 1),
         load.rate,
         escape(&load.description),
-        bars(certificate),
+        bars(certificate) + &certificate.comparison.html(),
         Phase::HEADINGS.join("<th>"),
         charts.join("\n"),
     );

@@ -154,7 +154,7 @@ impl Session {
     }
 
     /// Takes the measurements. Fails if the drill cannot go on.
-    fn poll(&mut self) -> Result<()> {
+    pub(super) fn poll(&mut self) -> Result<()> {
         std::thread::sleep(POLL.saturating_sub(self.polled.elapsed()));
         ensure!(!self.caller.has_cancelled(), "it was interrupted by a signal");
         let (errors, has_ended) = match (&self.load, &self.expected) {
@@ -422,12 +422,17 @@ impl Session {
         Ok(dir)
     }
 
-    /// Stops the guest within so many seconds, and concludes.
-    pub(super) fn conclude_guest(&mut self, seconds: u64) -> Result<()> {
+    /// Stops the guest within so many seconds.
+    pub(super) fn stop_guest(&mut self, seconds: u64) -> Result<()> {
         self.client.stop_vm(&self.name, seconds)?;
         self.wait("the VM's stop", |session| {
             Ok(session.client.vm(&session.name)?.summary.state == "stopped")
-        })?;
+        })
+    }
+
+    /// The same, and concludes.
+    pub(super) fn conclude_guest(&mut self, seconds: u64) -> Result<()> {
+        self.stop_guest(seconds)?;
         self.attach()?;
         self.conclude()
     }
