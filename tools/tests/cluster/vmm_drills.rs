@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use unibody_harness::guest::small_boot_files;
-use unibody_harness::{Cluster, can_run, each, program, program_path, skip};
+use unibody_harness::{Cluster, can_run, each, program, program_path, skip, tool};
 use unibody_vmm_adapter::VmmKind;
 
 use super::drills::{certify, drill, verdicts};
@@ -132,4 +132,46 @@ fn a_running_cluster_measures_the_vmms_that_it_has() {
     assert_measured(&certificate["vmms"][1]);
     assert_eq!(certificate["vmms"][1]["kill"], Value::Null);
     cluster.wait(1, "the VM is deleted", |status| each(&status["vms"]).len() == 0);
+}
+
+#[test]
+fn named_vmms_are_compared_although_one_does_not_start() {
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    if !rustix::process::geteuid().is_root() {
+        return skip("only root can define a VMM");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let qemu = tool("qemu-system-x86_64", "qemu-system-x86").unwrap();
+    for (name, arguments) in [("patched", "'-no-user-config'"), ("broken", "'-no-such-flag'")] {
+        let file = format!(
+            "kind = 'qemu'\nprogram = '{}'\narguments = [{arguments}]\n",
+            qemu.display()
+        );
+        std::fs::write(dir.path().join(format!("{name}.toml")), file).unwrap();
+    }
+    let mut command = demo("qemu,broken,patched");
+    command.env("UNIBODY_VMM_DIR", dir.path());
+    let (status, certificate) = certify(command);
+    let expected = [
+        "swap holds",
+        "VMM qemu holds",
+        "VMM broken fails",
+        "VMM patched holds",
+    ];
+    assert!(
+        status == 1 && verdicts(&certificate)[2..] == expected,
+        "{} {}",
+        certificate["rows"],
+        certificate["interrupted"]
+    );
+    let vmms = &certificate["vmms"];
+    assert!(
+        vmms[1]["failure"].as_str().unwrap().contains("no-such-flag"),
+        "{}",
+        vmms[1]
+    );
+    assert_measured(&vmms[0]);
+    assert_measured(&vmms[2]);
 }
