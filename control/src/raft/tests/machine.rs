@@ -16,6 +16,7 @@ mod format_22;
 mod format_23;
 mod format_24;
 mod format_25;
+mod format_26;
 mod format_9;
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
