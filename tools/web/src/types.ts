@@ -38,7 +38,7 @@ export type Spec = Api['VmSpec'];
 
 export interface VmDetail {
   definition: { spec: Spec; vmm?: string | null };
-  process: { vmm?: string; status?: { confinement?: { gaps: string[] } | null } } | null;
+  process: { vmm?: string; notices?: string[]; status?: { confinement?: { gaps: string[] } | null } } | null;
 }
 
 export interface DrillResult {

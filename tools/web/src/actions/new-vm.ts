@@ -1,6 +1,7 @@
 // Creates a VM, with the definition that `unibody vm create` would make.
 
 import { stringify } from 'smol-toml';
+import { FULL_VMM } from '../api/vmms';
 import { randomId, url, words } from '../format';
 import { FORMAT_WITH_GUESTS, hasFormat, images, may, networks } from '../state';
 import type { Spec } from '../types';
@@ -111,7 +112,7 @@ function fields(): Field[] {
     },
     { key: 'data', label: 'User data for cloud-init', type: 'lines', more: true, optional: true, when: needsLogin },
     {
-      key: 'qemu',
+      key: 'full',
       label: 'Always use QEMU',
       type: 'check',
       more: true,
@@ -139,7 +140,7 @@ function specOf(v: Values, isos: unknown[]): Spec {
     name: v.name,
     vcpus: Number(v.cpus),
     memory: v.memory,
-    vmm: isos.length || v.qemu ? 'qemu' : undefined,
+    vmm: isos.length || v.full ? FULL_VMM : undefined,
     ha: !!v.ha,
     display: true,
     free_page_reporting: (!v.guest && hasFormat(FORMAT_WITH_BALLOON)) || undefined,
@@ -147,7 +148,7 @@ function specOf(v: Values, isos: unknown[]): Spec {
     publish: words(v.publish),
     ...(hasFormat(FORMAT_WITH_GUESTS) && {
       cdrom_drive: true,
-      agent: !!(isos.length || v.qemu || v.guest),
+      agent: !!(isos.length || v.full || v.guest),
       generation_id: !!v.guest,
     }),
     boot: {
@@ -185,7 +186,7 @@ function plan(v: Values, files: Files) {
       [flag('user', v.user), !!v.password && '--password', flag('ssh-key', v.keys && 'KEY_FILE')],
       flag('user-data', v.data && 'USER_DATA_FILE'),
       words(v.publish).map((ports) => flag('publish', ports)),
-      flag('vmm', v.qemu && 'qemu'),
+      flag('vmm', v.full && FULL_VMM),
       [!!v.own && '--no-cloud-init', flag('bus', v.sata ? 'sata' : v.guest && 'virtio')],
       [
         flag('tpm', v.tpm || (v.guest && v.uefi && 'off')),

@@ -2,9 +2,10 @@
 
 import { useState } from 'preact/hooks';
 import { parse, stringify } from 'smol-toml';
-import { type Field, numberOf, type Values, valuesOf } from '../../actions/action';
+import { type Choice, type Field, numberOf, type Values, valuesOf } from '../../actions/action';
 import { namesOf } from '../../actions/parts';
 import { defineAction } from '../../actions/vms';
+import { useVmms, vmmLabel } from '../../api/vmms';
 import { messageOf, parseSize, sizeText, some, words } from '../../format';
 import { Fields } from '../../forms/fields';
 import { openAction } from '../../forms/form';
@@ -15,8 +16,6 @@ import { Copyable } from '../../ui/copyable';
 import { Card, UrlSwitch } from '../../ui/layout';
 import { Notice } from '../../ui/marks';
 import { Diff } from './diff';
-
-export const VMMS: Record<string, string> = { qemu: 'QEMU', 'cloud-hypervisor': 'Cloud Hypervisor' };
 
 export const firmwareOf = ({ boot }: Spec) =>
   [boot?.kernel ? 'A kernel' : boot?.uefi ? 'UEFI' : 'BIOS', boot?.secure && 'Secure Boot', boot?.tpm && 'TPM 2.0']
@@ -49,7 +48,7 @@ interface Draft {
 const textOf = ({ spec, vmm }: Stored) =>
   stringify({ ...spec, vmm: vmm ?? spec.vmm, volumes: spec.volumes?.map((one) => ({ ...one, socket: undefined })) });
 
-const fieldsOf = (spec: Spec): Field[] => [
+const fieldsOf = (spec: Spec, vmms: string[]): Field[] => [
   { key: 'notes', label: 'Notes', type: 'lines', optional: true, value: spec.notes },
   { key: 'tags', label: 'Tags', optional: true, value: spec.tags?.join(', ') },
   {
@@ -83,7 +82,10 @@ const fieldsOf = (spec: Spec): Field[] => [
     optional: true,
     half: true,
     value: spec.vmm ?? '',
-    choices: [['', 'Let the node choose'], ...Object.entries(VMMS)],
+    choices: [
+      ['', 'Let the node choose'],
+      ...[...new Set(vmms.concat(spec.vmm ?? []))].map((name): Choice => [name, vmmLabel(name)]),
+    ],
   },
   {
     key: 'publish',
@@ -212,12 +214,12 @@ function changeOf(spec: Spec, key: string, value: string): Partial<Spec> {
   }
 }
 
-function read({ text, typed }: Draft) {
+function read({ text, typed }: Draft, vmms: string[]) {
   try {
     const spec = parse(text) as unknown as Spec;
     const changed = { ...spec };
     for (const [key, value] of Object.entries(typed)) Object.assign(changed, changeOf(changed, key, value));
-    return { fields: fieldsOf(spec), text: Object.keys(typed).length ? stringify(changed) : text };
+    return { fields: fieldsOf(spec, vmms), text: Object.keys(typed).length ? stringify(changed) : text };
   } catch (error) {
     return { fields: [], text, error: messageOf(error) };
   }
@@ -226,7 +228,7 @@ function read({ text, typed }: Draft) {
 export function Definition({ vm, stored }: { vm: Vm; stored: Stored }) {
   const [edited, setDraft] = useState<Draft>();
   const draft = edited ?? { from: stored, text: textOf(stored), typed: {} };
-  const { fields, text, error } = read(draft);
+  const { fields, text, error } = read(draft, useVmms());
   const old = textOf(draft.from);
   if (!may('operator'))
     return (

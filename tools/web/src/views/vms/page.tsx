@@ -5,6 +5,7 @@ import { handOverAction } from '../../actions/standbys';
 import { addVolumeAction, capOf, insertAction, removeVolumeAction, vmActions } from '../../actions/vms';
 import { limitOf, protectionOf, stateOf, volumeActions } from '../../actions/volumes';
 import { useGet } from '../../api/client';
+import { vmmLabel } from '../../api/vmms';
 import { bytes, figure, url } from '../../format';
 import { ActionButton, Menu } from '../../forms/menu';
 import { OpenTasks } from '../../forms/open-tasks';
@@ -16,7 +17,7 @@ import { ProgressBar } from '../../ui/progress';
 import { Events } from '../activity';
 import { LoadCard } from '../load';
 import { Timeline } from '../timeline';
-import { Definition, firmwareOf, VMMS } from './definition';
+import { Definition, firmwareOf } from './definition';
 import { VmBadge } from './list';
 import { Remote } from './remote';
 import { WaitsCard } from './waits';
@@ -115,6 +116,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
   const held = vm.state !== 'stopped' && loadOf(`vm/${vm.name}`)?.memory;
   const mark = (key: string) => (vm.pending?.includes(key) ? ' (after a restart)' : '');
   const gaps = detail?.process?.status?.confinement?.gaps ?? [];
+  const notices = (detail?.process?.notices ?? []).map((text) => `Note: ${text}.`);
   return (
     <>
       <div class="columns">
@@ -139,7 +141,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
               'Boots first': spec?.boot?.order?.join(', '),
               'Guest agent': typeof vm.agent === 'boolean' && (vm.agent ? 'It answers' : 'It does not answer'),
               Login: spec?.cloud_init?.user,
-              VMM: VMMS[detail?.process?.vmm ?? detail?.definition.vmm ?? ''],
+              VMM: vmmLabel(detail?.process?.vmm ?? detail?.definition.vmm ?? ''),
               'If its node dies': vm.ha === false ? 'It stays down' : 'It restarts on another',
               Protected: vm.protected && 'From deletion, from restores, and from losing a disk',
               Tags: vm.tags?.join(', '),
@@ -149,7 +151,7 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
         </Card>
         <Drives vm={vm} spec={spec} />
       </div>
-      <Notice tone="plain" text={gaps.map((gap) => `Its VMM is not fully confined: ${gap}`).join('\n')} />
+      <Notice tone="plain" text={[...notices, ...gaps.map((gap) => `Its VMM is not fully confined: ${gap}`)].join('\n')} />
       {vm.state === 'running' && <WaitsCard vm={vm.name} />}
       <LoadCard of={`vm/${vm.name}`} />
     </>
