@@ -1,4 +1,4 @@
-//! Bounds the logs that a guest can fill: its `serial_log`, and the messages of its VMM.
+//! Bounds the logs that a guest can fill: that of its serial port, and the messages of its VMM.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -35,9 +35,7 @@ pub(crate) fn bound(dir: &VmDir, spec: &VmSpec) {
     if matches!(rotate(&dir.log()), Ok(true)) {
         dir.set_log_mark(0);
     }
-    if let Some(log) = &spec.serial_log {
-        rotate(log).ok();
-    }
+    rotate(spec.serial_log.as_ref().unwrap_or(&dir.serial_log())).ok();
 }
 
 /// Copies the end of a long log to `NAME.old`, and empties it: the VMM has it open. Returns whether it did so.

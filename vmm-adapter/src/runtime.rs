@@ -9,7 +9,7 @@
 //! <root>/<name>/vmm.log     the output of the VMM, appended
 //! <root>/<name>/vmm.mark    how many bytes of that are known to report no lost volume
 //! <root>/<name>/tty.sock    the guest's first serial port, under QEMU
-//! <root>/<name>/tty.log     what the guest has written there, without `serial_log` under QEMU
+//! <root>/<name>/tty.log     what the guest has written there, without `serial_log`, except under Cloud Hypervisor
 //! <root>/<name>/seed.img    the disk from which cloud-init reads
 //! <root>/<name>/guest       the built-in guest, if the VM boots that
 //! <root>/<name>/uefi.vars   the guest's UEFI variables

@@ -23,7 +23,7 @@ const TALKER: &str = r#"until ping -c 1 192.0.2.1; do :; done; sleep 2
 while usleep 100000; do $REST; n=$((n + 1)); echo "this is number $n"; done | nc 192.0.2.1 7 |
 while read line && n=$((n + 1)) && [ "$line" = "this is number $n" ]; do printf 'UNIBODY-GUEST OK round %x\n' $n; done"#;
 
-pub(super) const CMDLINE: &str =
+pub(crate) const CMDLINE: &str =
     "console=ttyS0 quiet loglevel=0 mitigations=off no_timer_check cryptomgr.notests";
 
 /// Whether this runs in the emulated machine, which has KVM and vhost-net, and is slow.

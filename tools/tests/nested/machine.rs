@@ -25,7 +25,7 @@ const CACHE: &str = env!("CARGO_TARGET_TMPDIR");
 const END: &str = "machine: exit code ";
 
 /// The file that an environment variable names, or else the default.
-fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> {
+pub(super) fn named(variable: &str, default: Option<&Path>, what: &str) -> Result<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
     let path = path.as_deref().or(default);
     let path = path.with_context(|| format!("set {variable} to {what}"))?;
@@ -52,11 +52,16 @@ pub(crate) const CLUSTER: Setup = Setup {
     slowdown: 2 * SLOWDOWN,
 };
 
+/// The same with more files.
+pub(super) const fn cluster_with(prepare: fn(&Path) -> Result<()>) -> Setup {
+    Setup { prepare, ..CLUSTER }
+}
+
 fn prepare_debian(dir: &Path) -> Result<()> {
     let firmware = named(
         "UNIBODY_FIRMWARE",
         Some(Path::new(FIRMWARE[1])),
-        "the path of CLOUDHV.fd; docs/using/vms.md says where to get it",
+        "the path of CLOUDHV.fd; docs/using/vmms.md says where to get it",
     )?;
     fs::copy(firmware, dir.join("files/CLOUDHV.fd"))?;
     let mut command = Command::new("unshare");
@@ -70,7 +75,7 @@ fn prepare_debian(dir: &Path) -> Result<()> {
     .map(drop)
 }
 
-fn prepare_cluster(dir: &Path) -> Result<()> {
+pub(super) fn prepare_cluster(dir: &Path) -> Result<()> {
     let files = dir.join("files");
     fs::copy(
         small_boot_files(&crate::guest::cache(), &files)?.0,
@@ -168,7 +173,7 @@ pub(crate) fn run(test: &str, setup: Setup) -> Result<()> {
     let vmm = named(
         "UNIBODY_CLOUD_HYPERVISOR",
         None,
-        "the path of Cloud Hypervisor; docs/using/vms.md says where to get it",
+        "the path of Cloud Hypervisor; docs/using/vmms.md says where to get it",
     )?;
     let qemu = tool("qemu-system-x86_64", "qemu-system-x86")?;
     let program = unibody_harness::program_path();

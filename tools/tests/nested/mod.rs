@@ -3,6 +3,7 @@
 //! QEMU emulates a processor with AMD's virtualisation. The *machine* is a Debian 13 in that QEMU, and has KVM. It runs a node, whose
 //! *guest* is a Debian 12. This program runs twice: outside it boots the machine, and in the machine it tests the guest.
 
+mod firecracker;
 pub(crate) mod machine;
 mod node;
 mod steps;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::install::{nextest, prebuilt, works};
 use crate::needs::Environment;
@@ -128,11 +128,21 @@ fn lints(environment: &Environment) -> Result<()> {
         .args(["run", "--silent", "check"])
         .envs(environment.clone())
         .current_dir("tools/web"))?;
+    translators()?;
     dependencies()?;
     run(&mut cargo(&format!(
         "clippy {ALL} --all-targets --quiet -- --deny warnings"
     )))?;
     run(cargo(&format!("doc {ALL} --no-deps --quiet")).env("RUSTDOCFLAGS", "--deny warnings"))
+}
+
+/// Checks the types of the Python that the package ships.
+fn translators() -> Result<()> {
+    let found = works("mypy", "--version").then(|| "mypy".into());
+    let mypy = found.or_else(|| prebuilt("mypy", "mypy"));
+    let mut command = Command::new(mypy.context("mypy is needed: install it, or micromamba")?);
+    command.args(["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"]);
+    run(command.arg("tools/packaging/vmms/firecracker"))
 }
 
 /// Advisories need a database that cannot be had everywhere; the rest is checked.

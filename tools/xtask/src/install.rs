@@ -25,6 +25,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("curl", "/usr/bin/curl"),
     ("xz-utils", "/usr/bin/xz"),
     ("zstd", "/usr/bin/zstd"),
+    ("lz4", "/usr/bin/lz4"),
     ("restic", "/usr/bin/restic"),
     ("rclone", "/usr/bin/rclone"),
     ("tzdata", "/usr/share/zoneinfo/Asia/Kolkata"),

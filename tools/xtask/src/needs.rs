@@ -25,6 +25,7 @@ pub(crate) enum Need {
     /// The programs of all releases.
     Releases,
     CloudHypervisor,
+    Firecracker,
 }
 
 impl Need {
@@ -43,6 +44,9 @@ impl Need {
             Need::Releases if !install::missing_releases().all(is_known) => Some("fetch git's whole history"),
             Need::CloudHypervisor if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() => {
                 Some("set UNIBODY_CLOUD_HYPERVISOR, see docs/developing/testing.md")
+            }
+            Need::Firecracker if std::env::var_os("UNIBODY_FIRECRACKER").is_none() => {
+                Some("set UNIBODY_FIRECRACKER, see docs/developing/testing.md")
             }
             _ => None,
         }
@@ -69,7 +73,7 @@ impl Need {
             Need::Libguestfs => install::libguestfs()?,
             Need::Debian(kind) => install::debian_image(kind)?,
             Need::Releases => environment.push(("UNIBODY_RELEASES", install::releases()?)),
-            Need::CloudHypervisor => {}
+            Need::CloudHypervisor | Need::Firecracker => {}
         }
         Ok(())
     }

@@ -170,7 +170,9 @@ pub(crate) const SUITES: &[Suite] = &[
             "unibody-dataplane shard::tests::cost::",
             "unibody-control vms::host::tests::a_machine_says",
             "unibody-jobs image::children::",
+            "unibody-vmm-adapter command::",
             "unibody-vmm-adapter jail::",
+            "unibody-vmm-adapter profile::tests::only_root",
         ],
         again: &[
             "unibody-tests::sim cluster::no_seed_finds_a_violation_and",
@@ -434,6 +436,26 @@ pub(crate) const SUITES: &[Suite] = &[
         name: "nested-failover",
         minutes: 9,
         tests: &["unibody-tools::program nested::linux_gives"],
+        ..NESTED
+    },
+    Suite {
+        name: "nested-firecracker",
+        minutes: 15,
+        tests: &["unibody-tools::program nested::firecracker::"],
+        sources: &[
+            "vmm-adapter/src/command/",
+            "vmm-adapter/src/jail/",
+            "dataplane/src/frontend/device/",
+            "tools/jobs/src/drill/",
+            "tools/packaging/vmms/",
+            "tools/tests/vms/named.rs",
+        ],
+        needs: &[
+            Need::CloudHypervisor,
+            Need::Firecracker,
+            Need::Packages,
+            Need::Debian("server"),
+        ],
         ..NESTED
     },
     Suite {

@@ -88,6 +88,7 @@ impl Rules {
         if jail.needs.makes_sockets {
             sockets |= AccessFs::MakeSock | AccessFs::RemoveFile;
         }
+        sockets &= handled;
         let rules = Ruleset::default()
             .handle_access(handled)?
             .scope(Scope::from_all(VERSION))?
@@ -95,7 +96,10 @@ impl Rules {
             .add_rules(path_beneath_rules(read, AccessFs::from_read(VERSION)))?
             .add_rules(path_beneath_rules(devices, write | AccessFs::IoctlDev))?
             .add_rules(path_beneath_rules(writable(dir), write | AccessFs::Truncate))?
-            .add_rules(path_beneath_rules([dir.path()], sockets & handled))?;
+            .add_rules(path_beneath_rules(
+                (!sockets.is_empty()).then(|| dir.path()),
+                sockets,
+            ))?;
         Ok(Option::<OwnedFd>::from(rules).map(Rules))
     }
 

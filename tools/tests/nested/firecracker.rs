@@ -1,0 +1,126 @@
+//! A real Firecracker, which Unibody knows only by the file and the translator that the package ships.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use unibody_harness::{Cluster, tool, wait_within};
+
+use super::machine::{self, named, prepare_cluster};
+use super::node::output;
+use crate::cluster::moves::CMDLINE;
+use crate::vms::named::{Vmms, outlives_its_node, runs_under, start_worker, swap};
+
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The first process on the volume. It counts its boots there.
+const INIT: &str = "#!/busybox sh
+echo x >>/boots; /busybox sync
+echo \"UNIBODY-GUEST OK boot $(/busybox wc -l </boots)\"; exec /busybox sleep 1000000";
+
+/// Writes the ELF kernel in a bzImage to a file. Its header says where that is.
+fn unpack_kernel(image: &Path, to: &Path) -> Result<()> {
+    let bytes = fs::read(image)?;
+    let number = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| bytes[at + byte])) as usize;
+    let begin = (usize::from(bytes[0x1f1]) + 1) * 512 + number(0x248);
+    // The unpacked length follows it.
+    let payload = &bytes[begin..begin + number(0x24c) - 4];
+    let formats = [
+        (0x02, "lz4", "lz4"),
+        (0xfd, "xz", "xz-utils"),
+        (0x28, "zstd", "zstd"),
+    ];
+    let format = formats.into_iter().find(|(magic, ..)| payload[0] == *magic);
+    let (_, program, package) = format.context("the kernel has an unknown compression")?;
+    let packed = to.with_extension("packed");
+    fs::write(&packed, payload)?;
+    let mut command = Command::new(tool(program, package)?);
+    command.arg("-dc").stdin(fs::File::open(&packed)?);
+    Ok(fs::write(to, unibody_harness::run(&mut command)?.stdout)?)
+}
+
+fn prepare(dir: &Path) -> Result<()> {
+    prepare_cluster(dir)?;
+    let files = dir.join("files");
+    let program = named(
+        "UNIBODY_FIRECRACKER",
+        None,
+        "the path of Firecracker 1.16 or later",
+    )?;
+    println!(
+        "{}",
+        output(Command::new(&program).arg("--version"))?
+            .lines()
+            .next()
+            .unwrap_or_default()
+    );
+    fs::copy(program, files.join("bin/firecracker"))?;
+    unpack_kernel(&files.join("kernel"), &files.join("vmlinux"))?;
+    let root = Vmms::new();
+    root.write("init", INIT);
+    fs::copy(tool("busybox", "busybox-static")?, root.path().join("busybox"))?;
+    let mut command = Command::new(tool("mke2fs", "e2fsprogs")?);
+    command.args(["-q", "-t", "ext4", "-d"]).arg(root.path());
+    output(command.arg(files.join("root.raw")).arg("16M")).map(drop)
+}
+
+/// Defines Firecracker by the shipped files, with the paths of this machine.
+fn define() -> Vmms {
+    let vmms = Vmms::new();
+    let translator = vmms.write("translator", include_str!("../../packaging/vmms/firecracker"));
+    let file = include_str!("../../packaging/vmms/firecracker.toml")
+        .replace("/usr/share/unibody/vmms/firecracker", &translator)
+        .replace("/usr/local/bin", "/srv/bin");
+    vmms.write("firecracker.toml", &file);
+    vmms
+}
+
+/// Linux has its root file system on a volume, and finds under Firecracker what it has written there before.
+fn boot_linux(cluster: &Cluster) {
+    let script = "mount /dev/vda /mnt && exec chroot /mnt /init";
+    let script = String::from_iter(script.bytes().map(|byte| format!("{byte:02x}")));
+    let (path, serial) = (cluster.str("linux.toml"), cluster.str("linux.serial"));
+    let text = format!(
+        "name = 'linux'\nmemory = '256M'\nvmm = 'firecracker'\nserial_log = '{serial}'\nvolumes = [{{ name = 'root' }}]\n\
+         [boot]\nkernel = '/srv/vmlinux'\ninitramfs = '/srv/initramfs'\ncmdline = '{CMDLINE} script={script}'"
+    );
+    fs::write(&path, text).unwrap();
+    cluster.run(1, &["volume", "create", "root", "--from", "/srv/root.raw"]);
+    cluster.run(1, &["vm", "define", &path]);
+    for boot in ["boot 1", "boot 2"] {
+        cluster.start_vm(1, "linux").unwrap();
+        let has_booted = || {
+            unibody_vmm_adapter::guest::verdict(serial.as_ref())
+                .filter(|said| *said != Ok("boot 1".into()) || boot == "boot 1")
+        };
+        assert_eq!(
+            wait_within(BOOT_TIMEOUT, "Linux has booted", has_booted),
+            Ok(boot.into())
+        );
+        runs_under(cluster, 1, "linux", "firecracker");
+        cluster.run(1, &["vm", "stop", "linux"]);
+    }
+}
+
+#[test]
+#[ignore = "it needs Firecracker and takes long: run `cargo xtask test --nested`"]
+fn boots_swaps_and_fails_over() -> Result<()> {
+    if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
+        return machine::run("firecracker::boots", machine::cluster_with(prepare));
+    }
+    let (mut cluster, vmms) = (Cluster::start(3, "1G"), define());
+    vmms.give(&mut cluster, &[1, 2, 3]);
+    println!("{}", cluster.run(1, &["vm", "vmms"]));
+    boot_linux(&cluster);
+    println!("Linux has booted twice from its volume");
+
+    start_worker(&cluster, 2, "web", "cloud-hypervisor");
+    let warned = swap(&cluster, "web", "firecracker");
+    assert!(warned.contains("no live migration"), "{warned}");
+    assert_eq!(cluster.boots_after_work("web"), 2);
+    runs_under(&cluster, 2, "web", "firecracker");
+    println!("the VM is swapped");
+    outlives_its_node(&mut cluster, "web", "firecracker", 2);
+    Ok(())
+}
