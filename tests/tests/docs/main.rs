@@ -13,6 +13,7 @@
 //! parse Rust (they find a definition by its keyword), and do not use git, so that they also work without its history.
 
 mod circles;
+mod vmms;
 
 use std::collections::BTreeSet;
 use std::fs;
