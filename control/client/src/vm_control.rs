@@ -91,6 +91,9 @@ pub enum VmAct {
     CheckVmm {
         /// The name of the VMM.
         vmm: String,
+        /// The definition that the VM would start with. Without it, the hardware that it has now is checked.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        definition: Option<String>,
     },
     /// Kill the VM at once.
     Kill,

@@ -13,7 +13,7 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
 use unibody_client::vms::{Inserted, Insertion};
-use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, Refused, Role, VmSpec};
+use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_VMMS, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::vms::{check_names, check_protection, check_rights, check_seconds, extend_schedule, stop};
@@ -249,7 +249,11 @@ pub(super) async fn swap_vm(
         let mut vmms = vmms.as_array().into_iter().flatten();
         let found = vmms.find(|vmm| vmm["vmm"] == to.as_str());
         // A node of an earlier version refuses this question.
-        let check = request(&name, VmAct::CheckVmm { vmm: to.clone() });
+        let (vmm, definition) = (
+            to.clone(),
+            (view.state.format >= FORMAT_WITH_VMMS).then_some(definition),
+        );
+        let check = request(&name, VmAct::CheckVmm { vmm, definition });
         let unfit = api.ask(&view.state, node, check).await.unwrap_or_default();
         if let Some(why) = found.and_then(|vmm| vmm["error"].as_str()).or(unfit.as_str()) {
             let node = name_of(&view.state, node);

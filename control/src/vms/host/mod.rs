@@ -446,8 +446,12 @@ impl VmHost for Host {
                 return Ok(process);
             }
             VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),
-            VmAct::CheckVmm { vmm } => {
-                let spec = self.spec(name)?;
+            VmAct::CheckVmm { vmm, definition } => {
+                let spec = match definition {
+                    Some(definition) => Definition::parse(definition)?.spec,
+                    None => self.spec(name)?,
+                };
+                spec.check().map_err(|error| chain(&error))?;
                 let checked = self.root.vmm(&vmm.parse()?).and_then(|to| to.rehearse(&spec));
                 return Ok(checked.err().map(|error| chain(&error)).into());
             }
