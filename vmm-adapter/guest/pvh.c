@@ -147,6 +147,20 @@ static volatile u8 status __attribute__((aligned(64)));
 /* The registers of the device that was opened last. */
 static struct registers common, config;
 
+/* Turns paging on, so that registers above 4 GiB have an address. Pages have 2 MiB: the first now leads to the registers, so
+   nothing that the VMM has put there may be needed any more. The rest of the first GiB stays as it is. */
+static u32 reach(u64 address)
+{
+    static u64 directory[512] __attribute__((aligned(4096)));
+    static u64 directories[4] __attribute__((aligned(32)));
+    directory[0] = (address & ~0x1fffffull) | 0x93;
+    for (u32 page = 1; page < 512; page++) directory[page] = page << 21 | 0x83;
+    directories[0] = (u32)directory | 1;
+    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
+                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
+    return (u32)address & 0x1fffff;
+}
+
 static void aim(const struct registers *registers, u32 offset, u32 bytes)
 {
     pci_write(registers->window + 4, 0, registers->bar);
@@ -229,6 +243,7 @@ static void open_device(u32 device, u32 feature, struct queue *first, struct que
             set(&common, 36 + i * 8, 4, 0);
         }
         queue->available[0] = 1; /* no interrupts */
+        set(&common, 26, 2, 0); /* MSI-X stays off, but Firecracker needs a vector */
         set(&common, 28, 2, 1);
     }
     set(&common, 20, 1, ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK);
@@ -363,9 +378,6 @@ static const char *after(const char *text, const char *prefix)
    registers are near the end of the physical address space, which this 32-bit guest can reach only with paging. Their address is
    in the ACPI tables, in the region PCST. */
 
-static u64 directory[512] __attribute__((aligned(4096)));
-static u64 directories[4] __attribute__((aligned(32)));
-
 static void __attribute__((noreturn)) release_devices(const char *tables)
 {
     /* The name is followed by the kind of address space (0 for memory), then by the prefix 0x0e and the address, 8 bytes. */
@@ -374,15 +386,7 @@ static void __attribute__((noreturn)) release_devices(const char *tables)
         if (n > 0x10000) fail("no registers to give devices back", n);
         at = after(tables + n, "PCST");
     }
-    u64 address = *(const u64 *)(at + 2);
-    /* Pages of 2 MiB: the first now leads to the registers, because its old content is no longer needed. The second, with this
-       code, stays as it is. */
-    directory[0] = (address & ~0x1fffffull) | 0x93;
-    directory[1] = 0x200000 | 0x83;
-    directories[0] = (u32)directory | 1;
-    __asm__ volatile("mov %%cr4, %%eax; or $0x20, %%eax; mov %%eax, %%cr4; mov %0, %%cr3;"
-                     "mov %%cr0, %%eax; or $0x80000000, %%eax; mov %%eax, %%cr0" : : "r"(directories) : "eax", "memory");
-    volatile u32 *registers = (volatile u32 *)((u32)address & 0x1fffff);
+    volatile u32 *registers = (volatile u32 *)reach(*(const u64 *)(at + 2));
     for (;;) {
         u32 wanted = registers[1];
         if (wanted) registers[2] = wanted;
@@ -412,6 +416,12 @@ void guest_main(const u32 *info)
     if (!device) fail("no virtio-blk device", 0);
     /* Without FLUSH this guest could not check durability. */
     open_device(device, FLUSH_FEATURE, &disk, 0);
+    if (disk.notify.window) {
+        /* Firecracker ignores a notification that comes through the window. */
+        u32 bar = 0x10 + disk.notify.bar * 4;
+        u64 base = (u64)pci_read(device, bar + 4) << 32 | (pci_read(device, bar) & ~15u);
+        disk.notify = (struct registers){ reach(base + disk.notify.at), 0, disk.notify.bar };
+    }
     u32 sectors = get(&config, 0, 4);
     if (get(&config, 4, 4)) sectors = 0xfffff000u;
     /* Spread over the disk, so that different stripes and chunks are touched. */

@@ -41,10 +41,9 @@ impl RuntimeRoot {
     }
 
     /// The same for all VMMs, with their names. The built-in ones come first.
-    pub fn vmms(&self) -> Vec<(String, Result<Box<dyn Vmm>, VmmError>)> {
+    pub fn vmms(&self) -> impl Iterator<Item = (String, Result<Box<dyn Vmm>, VmmError>)> {
         let all = Profile::all(self.vmm_dir()).into_iter();
         all.map(|(name, found)| (name, found.map(|profile| profile.adapter(self.clone()))))
-            .collect()
     }
 }
 

@@ -24,10 +24,15 @@ impl VmmKind {
 
     /// Its name.
     pub const fn name(self) -> VmmName {
-        VmmName(Cow::Borrowed(match self {
+        VmmName(Cow::Borrowed(self.as_str()))
+    }
+
+    /// The same as text.
+    pub const fn as_str(self) -> &'static str {
+        match self {
             VmmKind::CloudHypervisor => "cloud-hypervisor",
             VmmKind::Qemu => "qemu",
-        }))
+        }
     }
 
     /// What it has.

@@ -68,6 +68,8 @@ impl Launch<'_> {
             .transpose()?;
         command.args(arguments(&jail)?);
         command.args(self.profile.file().iter().flat_map(|file| &file.arguments));
+        let output = jail.needs.serial_log.clone().filter(|_| jail.needs.opens_taps);
+        let output = output.and_then(|path| path.metadata().ok().map(|meta| (path, meta.len())));
         let entrance = jail.entrance(&mut command, self.dir);
         let state = self
             .dir
@@ -87,11 +89,13 @@ impl Launch<'_> {
                 crate::tpm::end(self.dir);
                 // After a kill by the adapter, its error says more than the log.
                 if died && !self.dir.was_killed(&process) {
-                    return Err(VmmError::StartFailed {
-                        kind: self.profile.name(),
-                        log: self.dir.log(),
-                        tail: self.dir.log_tail(log_begin),
-                    });
+                    // A VMM may complain on its standard output.
+                    let is_silent = log.metadata().is_ok_and(|meta| meta.len() == log_begin);
+                    let (log, begin) = output
+                        .filter(|_| is_silent)
+                        .unwrap_or((self.dir.log(), log_begin));
+                    let (kind, tail) = (self.profile.name(), logs::tail(&log, begin));
+                    return Err(VmmError::StartFailed { kind, log, tail });
                 }
                 killed?;
                 Err(error)

@@ -1,4 +1,4 @@
-//! Bounds the logs that a guest can fill: that of its serial port, and the messages of its VMM.
+//! Reads and bounds the logs that a guest can fill: that of its serial port, and the messages of its VMM.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -14,6 +14,28 @@ use crate::{VmSpec, VmmError};
 pub(crate) const ROTATE_BYTES: u64 = 16 << 20;
 /// Size that the kernel allows a log which nobody rotates, bytes.
 pub(crate) const BYTES_MAX: u64 = 4 * ROTATE_BYTES;
+
+/// Number of lines of a VMM's log that an error message shows.
+const TAIL_LINES: usize = 12;
+/// Most bytes of those lines.
+const TAIL_BYTES: u64 = 16 << 10;
+
+/// The last lines of a log, for an error message. The first `begin` bytes are left out: they are from earlier starts.
+pub(crate) fn tail(path: &Path, begin: u64) -> String {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|mut log| {
+        let len = log.metadata()?.len();
+        let begin = if begin > len { 0 } else { begin };
+        log.seek(SeekFrom::Start(begin.max(len.saturating_sub(TAIL_BYTES))))?;
+        log.take(TAIL_BYTES).read_to_end(&mut bytes)
+    });
+    let text = String::from_utf8_lossy(&bytes[..read.unwrap_or(0)]);
+    let lines: Vec<&str> = text.lines().collect();
+    match lines.len() {
+        0 => "(nothing)".to_owned(),
+        count => lines[count.saturating_sub(TAIL_LINES)..].join("\n"),
+    }
+}
 
 /// Opens a serial log for appending. A named pipe without a reader is an error, since the start would wait for ever.
 pub(crate) fn open_serial(path: &Path) -> Result<File, VmmError> {

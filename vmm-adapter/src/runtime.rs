@@ -37,7 +37,7 @@
 //! No daemon supervises the VMs: the control plane decides which of them should run.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,11 +53,6 @@ use crate::{Accel, Profile, VmmError, VmmName};
 
 /// Environment variable that sets the root of the runtime directories.
 pub const RUNTIME_ENV: &str = "UNIBODY_RUNTIME_DIR";
-
-/// Number of lines of a VMM's log that an error message shows.
-const TAIL_LINES: usize = 12;
-/// Most bytes of those lines.
-const TAIL_BYTES: u64 = 16 << 10;
 
 /// The root of the runtime directories of this user's VMs.
 #[derive(Clone, Debug)]
@@ -482,23 +477,6 @@ impl VmDir {
             .mode(0o600)
             .open(&path)
             .map_err(VmmError::io("opening the log", path))
-    }
-
-    /// The last lines of the VMM's log, for an error message. The first `begin` bytes are left out: they are from earlier starts.
-    pub(crate) fn log_tail(&self, begin: u64) -> String {
-        let mut bytes = Vec::new();
-        let read = File::open(self.log()).and_then(|mut log| {
-            let len = log.metadata()?.len();
-            let begin = if begin > len { 0 } else { begin };
-            log.seek(SeekFrom::Start(begin.max(len.saturating_sub(TAIL_BYTES))))?;
-            log.take(TAIL_BYTES).read_to_end(&mut bytes)
-        });
-        let text = String::from_utf8_lossy(&bytes[..read.unwrap_or(0)]);
-        let lines: Vec<&str> = text.lines().collect();
-        match lines.len() {
-            0 => "(nothing)".to_owned(),
-            count => lines[count.saturating_sub(TAIL_LINES)..].join("\n"),
-        }
     }
 
     fn state_path(&self) -> PathBuf {

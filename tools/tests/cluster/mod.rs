@@ -22,7 +22,7 @@ mod tasks;
 mod upgrade;
 mod upkeep;
 mod vm;
-mod vmm_drills;
+pub(crate) mod vmm_drills;
 mod waits;
 
 use std::path::Path;

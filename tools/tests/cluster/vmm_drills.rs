@@ -11,7 +11,7 @@ use unibody_vmm_adapter::VmmKind;
 
 use super::drills::{certify, drill, verdicts};
 
-pub(super) fn assert_measured(vmm: &Value) {
+pub(crate) fn assert_measured(vmm: &Value) {
     let is_positive = |key| vmm[key].as_f64() > Some(0.0);
     let has = |key, word: &str| each(&vmm[key]).any(|feature| feature == word);
     assert!(

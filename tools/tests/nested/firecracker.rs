@@ -2,11 +2,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use unibody_harness::{Cluster, tool, wait_within};
+use serde_json::{Value, json};
+use unibody_harness::guest::{shared_libraries, small_boot_files};
+use unibody_harness::{Cluster, each, program, tool, wait_within};
+use unibody_vmm_adapter::VMM_DIR_ENV;
 
 use super::machine::{self, named, prepare_cluster};
 use super::node::output;
@@ -63,6 +66,27 @@ fn prepare(dir: &Path) -> Result<()> {
     let mut command = Command::new(tool("mke2fs", "e2fsprogs")?);
     command.args(["-q", "-t", "ext4", "-d"]).arg(root.path());
     output(command.arg(files.join("root.raw")).arg("16M")).map(drop)
+}
+
+/// Adds what the drill builds its guest from: the kernel's drivers, and fio with its libraries.
+fn prepare_drill(dir: &Path) -> Result<()> {
+    prepare(dir)?;
+    let (files, fio) = (dir.join("files"), tool("fio", "fio")?);
+    fs::create_dir(files.join("libraries"))?;
+    for library in shared_libraries(&fio)? {
+        fs::copy(
+            &library,
+            files
+                .join("libraries")
+                .join(Path::new(&library).file_name().unwrap()),
+        )?;
+    }
+    fs::copy(fio, files.join("bin/fio"))?;
+    let kernel = small_boot_files(&crate::guest::cache(), &files)?.0;
+    let script = "mkdir $0/boot; mv $0/vmlinux $0/boot; find lib/modules -name 'virtio*.ko*' -exec cp --parents {} $0 ';'";
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).arg(files);
+    output(command.current_dir(kernel.ancestors().nth(2).unwrap())).map(drop)
 }
 
 /// Defines Firecracker by the shipped files, with the paths of this machine.
@@ -122,5 +146,35 @@ fn boots_swaps_and_fails_over() -> Result<()> {
     runs_under(&cluster, 2, "web", "firecracker");
     println!("the VM is swapped");
     outlives_its_node(&mut cluster, "web", "firecracker", 2);
+    Ok(())
+}
+
+/// Prints the table of `benches/README.md`.
+#[test]
+#[ignore = "it needs Firecracker and takes long: run `cargo xtask test --nested`"]
+fn is_compared_with_two_other_vmms() -> Result<()> {
+    if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
+        return machine::run("firecracker::is_compared", machine::cluster_with(prepare_drill));
+    }
+    let add_libraries = "cp --update=none /srv/libraries/* /usr/lib/x86_64-linux-gnu";
+    output(Command::new("sh").args(["-ec", add_libraries]))?;
+    let (mut command, vmms) = (program(), define());
+    command.args(
+        "--json drill vmm --demo --via cloud-hypervisor,qemu,firecracker --seconds 2 --size 64M".split(' '),
+    );
+    command.args(["--kernel", "/srv/boot/vmlinux"]);
+    let done = command
+        .env(VMM_DIR_ENV, vmms.path())
+        .stderr(Stdio::inherit())
+        .output()?;
+    let certificate: Value = serde_json::from_slice(&done.stdout)?;
+    each(&certificate["vmms"]).for_each(|vmm| println!("{vmm}"));
+    assert!(done.status.success(), "{certificate}");
+    let kills = Vec::from_iter(each(&certificate["vmms"]).map(|vmm| {
+        crate::cluster::vmm_drills::assert_measured(vmm);
+        assert_eq!((&vmm["upgrade"], &vmm["gaps"]), (&json!("goes-on"), &json!([])));
+        &vmm["kill"]
+    }));
+    assert_eq!(kills, ["goes-on", "goes-on", "restarted"]);
     Ok(())
 }

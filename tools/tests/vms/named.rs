@@ -254,4 +254,9 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
         serde_json::json!(["web"])
     );
     outlives_its_node(&mut cluster, "web", "plain", 2);
+    assert!(
+        cluster
+            .run(1, &["vm", "stop", "web"])
+            .contains("its VMM has no power button")
+    );
 }

@@ -89,6 +89,23 @@ const NESTED: Suite = Suite {
     needs: &[Need::CloudHypervisor, Need::Packages, Need::Debian("server")],
     ..SUITE
 };
+const NESTED_FIRECRACKER: Suite = Suite {
+    sources: &[
+        "vmm-adapter/src/command/",
+        "vmm-adapter/src/jail/",
+        "dataplane/src/frontend/device/",
+        "tools/jobs/src/drill/",
+        "tools/packaging/vmms/",
+        "tools/tests/vms/named.rs",
+    ],
+    needs: &[
+        Need::CloudHypervisor,
+        Need::Firecracker,
+        Need::Packages,
+        Need::Debian("server"),
+    ],
+    ..NESTED
+};
 const NESTED_DEBIAN: Suite = Suite {
     needs: &[
         Need::CloudHypervisor,
@@ -441,22 +458,14 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite {
         name: "nested-firecracker",
         minutes: 15,
-        tests: &["unibody-tools::program nested::firecracker::"],
-        sources: &[
-            "vmm-adapter/src/command/",
-            "vmm-adapter/src/jail/",
-            "dataplane/src/frontend/device/",
-            "tools/jobs/src/drill/",
-            "tools/packaging/vmms/",
-            "tools/tests/vms/named.rs",
-        ],
-        needs: &[
-            Need::CloudHypervisor,
-            Need::Firecracker,
-            Need::Packages,
-            Need::Debian("server"),
-        ],
-        ..NESTED
+        tests: &["unibody-tools::program nested::firecracker::boots"],
+        ..NESTED_FIRECRACKER
+    },
+    Suite {
+        name: "nested-vmms",
+        minutes: 25,
+        tests: &["unibody-tools::program nested::firecracker::is_compared"],
+        ..NESTED_FIRECRACKER
     },
     Suite {
         name: "nested-drill",

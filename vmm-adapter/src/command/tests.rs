@@ -218,5 +218,11 @@ fn a_command_that_exits_without_its_disk_has_not_started() {
     // It outlasts the time in which a VMM settles.
     let vmm = node.running("time.sleep(2)\nsys.exit('no such device')", EMULATES);
     let error = vmm.start(&spec).unwrap_err().to_string();
-    assert!(error.ends_with("no such device"), "{error}");
+    assert!(error.ends_with("vmm.log:\nno such device"), "{error}");
+    let error = node
+        .running("print('it has panicked')", EMULATES)
+        .start(&spec)
+        .unwrap_err()
+        .to_string();
+    assert!(error.ends_with("tty.log:\nit has panicked"), "{error}");
 }

@@ -142,7 +142,7 @@ impl StandIn {
         writeln!(&self.api, "{line}").unwrap();
         let answer = BufReader::new(&self.api).lines().next();
         answer
-            .unwrap_or_else(|| panic!("{}", self.dir.log_tail(0)))
+            .unwrap_or_else(|| panic!("{}", crate::logs::tail(&self.dir.log(), 0)))
             .unwrap()
     }
 

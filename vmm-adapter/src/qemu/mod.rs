@@ -458,9 +458,7 @@ fn phase(state: &str) -> Option<Phase> {
 /// Ends a QEMU whose guest has powered off. Version 7.2 can hang for good if a request of QMP arrives while it exits.
 fn finish_exit(dir: &VmDir) -> Result<(), VmmError> {
     if let Some(state) = dir.running()?
-        && dir
-            .log_tail(dir.log_mark())
-            .contains(&format!("{EXIT_TRACE} reason="))
+        && crate::logs::tail(&dir.log(), dir.log_mark()).contains(&format!("{EXIT_TRACE} reason="))
         && state.process.kill().is_ok()
     {
         state.process.wait(ANSWER_TIMEOUT.into());

@@ -150,7 +150,7 @@ impl Host {
             accel: Some(state.accel),
             confinement: Some(state.confinement),
         };
-        Ok(serde_json::json!({ "vmm": state.vmm.name(), "status": status }))
+        Ok(serde_json::json!({ "vmm": state.vmm.name(), "features": state.vmm.features(), "status": status }))
     }
 
     /// The file with the notices of a VM's last start, one in each line.
@@ -212,7 +212,7 @@ pub fn vmms(root: &RuntimeRoot) -> serde_json::Value {
         Ok(probe) => serde_json::json!(probe),
         Err(error) => serde_json::json!({ "vmm": name, "error": chain(&error) }),
     };
-    root.vmms().into_iter().map(say).collect()
+    root.vmms().map(say).collect()
 }
 
 /// Says which disks a running VM has lost, if any.
@@ -233,7 +233,8 @@ pub fn lacks_under(vmm: &dyn Vmm, spec: &VmSpec) -> Option<String> {
 
 /// The state of a VM's process.
 pub fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
-    Ok(serde_json::json!({ "vmm": vmm.name(), "status": vmm.status(name)? }))
+    let (features, status) = (vmm.profile().features(), vmm.status(name)?);
+    Ok(serde_json::json!({ "vmm": vmm.name(), "features": features, "status": status }))
 }
 
 /// Whether a disk of a VM is read-only, if the VM has it.

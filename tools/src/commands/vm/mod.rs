@@ -245,14 +245,15 @@ impl GuestTimeout {
         Duration::from_secs(self.timeout)
     }
 
-    /// How a VM has ended, for the user.
-    fn outcome(&self, was_killed: bool) -> String {
-        match was_killed {
-            true => format!(
+    /// How a VM has ended, for the user. `can_ask`: its VMM has a power button.
+    fn outcome(&self, was_killed: bool, can_ask: bool) -> String {
+        match (was_killed, can_ask) {
+            (true, true) => format!(
                 "killed, because its guest did not shut down within {} s",
                 self.timeout
             ),
-            false => "stopped".to_owned(),
+            (true, false) => "killed, because its VMM has no power button".to_owned(),
+            (false, _) => "stopped".to_owned(),
         }
     }
 }
@@ -330,7 +331,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             let stopped = vmm_of(root, &name)?.stop(&name, guest.timeout().into())?;
             let killed = stopped == Stopped::Killed;
             let text = match killed {
-                true => format!("{name}: {}", guest.outcome(killed)),
+                true => format!("{name}: {}", guest.outcome(killed, true)),
                 false => format!("{name}: {}", json!(stopped).as_str().unwrap_or_default()),
             };
             out.done(
@@ -343,7 +344,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             let (stopped, started) = swap(&root.spec(&name)?, &*vmm, &*vmm, guest.timeout())?;
             output::warn(&started.notices);
             let killed = stopped == Stopped::Killed;
-            let text = format!("{name}: {}, then started again", guest.outcome(killed));
+            let text = format!("{name}: {}, then started again", guest.outcome(killed, true));
             out.done(
                 &text,
                 &json!({ "vm": name, "killed": killed, "started": started }),
@@ -413,7 +414,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<()> {
             output::warn(host::lacks_under(&*to_vmm, &spec).as_slice());
             let (stopped, started) = swap(&spec, &*from, &*to_vmm, guest.timeout())?;
             output::warn(&started.notices);
-            let outcome = guest.outcome(stopped == Stopped::Killed);
+            let outcome = guest.outcome(stopped == Stopped::Killed, true);
             out.done(
                 &format!("{name}: {outcome}, then started under {to}"),
                 &json!({ "vm": name, "vmm": to, "stopped": stopped, "started": started }),
@@ -481,19 +482,20 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
         }
         VmCommand::Stop { name, guest } => {
             let seconds = guest.timeout;
-            let kills = Kills::watch(&client, &name)?;
+            let (kills, can_ask) = (Kills::watch(&client, &name)?, vmms::has_button(&client, &name));
             client.stop_vm(&name, seconds)?;
             until(&client, &name, "stopped", guest.timeout() + KILL)?;
             let killed = kills.was_killed();
-            let text = format!("{name}: {}", guest.outcome(killed));
+            let text = format!("{name}: {}", guest.outcome(killed, can_ask));
             out.done(&text, &json!({ "vm": name, "stopped": true, "killed": killed }))?;
         }
         VmCommand::Reboot { name, guest } => {
             let (seconds, kills) = (guest.timeout, Kills::watch(&client, &name)?);
+            let can_ask = vmms::has_button(&client, &name);
             client.reboot_vm(&name, seconds)?;
             let killed = kills.was_killed();
             let node = until_started(&client, &name)?.summary.node;
-            let text = format!("{name}: {}, then started again", guest.outcome(killed));
+            let text = format!("{name}: {}, then started again", guest.outcome(killed, can_ask));
             out.done(&text, &json!({ "vm": name, "node": node, "killed": killed }))?;
         }
         VmCommand::Kill { name } => {
@@ -554,11 +556,11 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
         }
         VmCommand::Swap { name, to, guest } => {
             output::warn(vmms::will_lack(&client, &name, &to)?.as_slice());
-            let kills = Kills::watch(&client, &name)?;
+            let (kills, can_ask) = (Kills::watch(&client, &name)?, vmms::has_button(&client, &name));
             client.swap_vm(&name, to.to_string(), guest.timeout)?;
             let killed = kills.was_killed();
             if killed {
-                eprintln!("unibody: VM {name} was {}", guest.outcome(killed));
+                eprintln!("unibody: VM {name} was {}", guest.outcome(killed, can_ask));
             }
             let detail = until_under(&client, &name, &to)?;
             let text = match &detail.summary.node {

@@ -109,3 +109,10 @@ pub(super) fn will_lack(client: &Client, name: &str, to: &VmmName) -> Result<Opt
     }
     Ok(spec.lacks_under(to, &has))
 }
+
+/// Whether the VMM of a VM can ask its guest to shut down. That holds unless its node says otherwise.
+pub(super) fn has_button(client: &Client, name: &str) -> bool {
+    let process = client.vm(name).map(|detail| detail.process).unwrap_or_default();
+    let features = process["features"].as_array();
+    features.is_none_or(|all| all.contains(&serde_json::json!(Feature::Shutdown)))
+}

@@ -17,6 +17,7 @@ use turn::{SHUTDOWN, Trouble, Vm};
 use unibody_client::Client;
 use unibody_client::local_request::LocalRequest;
 use unibody_state::FORMAT_WITH_MIGRATION;
+use unibody_vmm_adapter::VmmKind;
 
 use super::certificate::Outage;
 use super::comparison::{Comparison, Findings};
@@ -24,10 +25,10 @@ use super::plan::Plan;
 use super::session::Session;
 use super::{Drill, Machines};
 
-/// The VMM that the drill swaps to, unless it is given others.
-pub const VIA_DEFAULT: &str = "cloud-hypervisor";
-/// The VMM that a single one is compared with.
-const VIA_BASE: &str = "qemu";
+/// The VMM that the drill swaps to, unless it is given others: the preferred built-in one.
+pub const VIA_DEFAULT: &str = VmmKind::ALL[0].as_str();
+/// The VMM that a single one is compared with: the other built-in one.
+const VIA_BASE: &str = VmmKind::ALL[1].as_str();
 /// The certificate of a task has to fit in the control state.
 const NAMES_MAX: usize = 8;
 
