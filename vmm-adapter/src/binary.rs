@@ -14,6 +14,8 @@ use crate::{Profile, VmmError};
 /// How long the version of a program is remembered.
 const VERSION_KEPT: Duration = Duration::from_secs(10);
 
+/// Time for a command to print its version, which it may never do. Requests about other VMMs wait meanwhile. A known kind has ten times as long.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Where the package has the programs that it brings along.
 const PACKAGED: &str = "/usr/lib/unibody";
 
@@ -92,7 +94,11 @@ pub(crate) fn version(profile: &Profile, binary: &Path) -> Result<String, VmmErr
     {
         return Ok(version.clone());
     }
-    let version = ask_version(profile, binary)?;
+    let version = match ask_version(profile, binary) {
+        // The contract of a command does not include `--version`.
+        Err(_) if profile.kind().is_none() => "unknown version".to_owned(),
+        asked => asked?,
+    };
     known().insert(binary.to_owned(), (file, Instant::now(), version.clone()));
     Ok(version)
 }
@@ -102,7 +108,10 @@ fn ask_version(profile: &Profile, binary: &Path) -> Result<String, VmmError> {
     command.arg("--version");
     let printed = match profile.file() {
         // Its owner need not be root.
-        Some(file) => companion::ask(command, &file.reads, &[]).map_err(|error| error.to_string()),
+        Some(file) => {
+            let timeout = VERSION_TIMEOUT * if profile.kind().is_some() { 10 } else { 1 };
+            companion::ask(command, &file.reads, &[], timeout).map_err(|error| error.to_string())
+        }
         None => {
             let output = command.stdin(Stdio::null()).output();
             let output = output.map_err(VmmError::io("asking for the version", binary))?;

@@ -66,7 +66,7 @@ impl Definition {
     }
 
     /// The VMM, if it is one that a file defines.
-    fn defined_vmm(&self) -> Option<&VmmName> {
+    pub fn defined_vmm(&self) -> Option<&VmmName> {
         self.vmm.as_ref().filter(|name| name.built_in().is_none())
     }
 

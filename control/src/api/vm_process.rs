@@ -16,7 +16,9 @@ use unibody_client::vms::{Inserted, Insertion};
 use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_VMMS, Refused, Role, VmSpec};
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::vms::{check_names, check_protection, check_rights, check_seconds, extend_schedule, stop};
+use super::vms::{
+    check_names, check_protection, check_rights, check_seconds, check_vmm, extend_schedule, stop,
+};
 use super::{Api, Done, Reply};
 use crate::access::Identity;
 use crate::cluster::handle::propose::check_format;
@@ -242,6 +244,7 @@ pub(super) async fn swap_vm(
     let ((needs, definition), node) = (swapped.map_err(bad_request)?, vm.node);
     check_format(&view.state, needs.format)?;
     check_rights(&api, &view.state, &who, &needs, &definition)?;
+    check_vmm(&api, &view.state, vm, &definition).await?;
     if let Some(node) = node {
         // The VM must not be shut down if its node cannot run the other VMM.
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;
@@ -371,7 +374,9 @@ pub(super) async fn insert_image(
             format!("there is no image {image}: import the ISO with `unibody image create`").into(),
         ));
     }
-    let kept = api.host.amend(definition, &change).map_err(conflict)?.0.volumes;
+    let (needs, amended) = api.host.amend(definition, &change).map_err(conflict)?;
+    check_vmm(&api, &view.state, view.state.vm(&name)?, &amended).await?;
+    let kept = needs.volumes;
     let action = Action::Clone(NewClones {
         names: vec![volume.clone()],
         snapshot: None,

@@ -121,6 +121,10 @@ pub(super) async fn define_vm(
         let is_meant = request.replaces.is_some() || ends_protection(&request.definition);
         check_protection(&api, state, (&needs, &definition), is_meant)?;
     }
+    // Only an edit is checked. A restore or a failover brings a VM even if its VMM is not defined here yet.
+    if let Some(vm) = state.vms.get(&name).filter(|_| request.replaces.is_some()) {
+        super::vms::check_vmm(&api, state, vm, &definition).await?;
+    }
     let has_own_tap = needs.nics.iter().any(|nic| matches!(nic.link, NicLink::Tap(_)));
     if has_own_tap && state.vms.get(&name).is_some_and(|vm| vm.limit.network != 0) {
         return Err(conflict(format!(

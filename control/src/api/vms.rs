@@ -4,13 +4,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
+use unibody_client::local_request::LocalRequest;
 use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
 use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{
     Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_FILTERS, FORMAT_WITH_LONG_NAMES,
     FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
-    SnapshotCommand, State as Control, VmCommand, VmLimit, VmOptions, VmSpec,
+    SnapshotCommand, State as Control, Vm, VmCommand, VmLimit, VmOptions, VmSpec,
 };
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
@@ -123,6 +124,44 @@ pub(super) fn check_rights(
         }
     }
     Ok(())
+}
+
+/// Refuses a change after which no node could start a VM under the VMM that it names, if nodes define that in a file. A VM
+/// that could not start before for the same reason may still be changed.
+pub(super) async fn check_vmm(api: &Api, state: &Control, vm: &Vm, definition: &str) -> Result<(), Failure> {
+    let Some(name) = api.host.defined_vmm(definition) else {
+        return Ok(());
+    };
+    let mut features = Err(format!("no node has a VMM {name}: see `unibody vm vmms`"));
+    for node in vm
+        .node
+        .into_iter()
+        .chain([api.me])
+        .chain(state.nodes.keys().copied())
+    {
+        let listed = api.ask(state, node, LocalRequest::Vmms).await.unwrap_or_default();
+        let mut entries = listed.as_array().into_iter().flatten();
+        if let Some(entry) = entries.find(|entry| entry["vmm"] == name) {
+            match entry["error"].as_str() {
+                Some(error) => features = Err(format!("on node {}, {error}", name_of(state, node))),
+                None => {
+                    features = Ok(entry["features"].clone());
+                    break;
+                }
+            }
+        }
+    }
+    let misfit = |definition: &str| match &features {
+        Ok(features) => api.host.misfit(definition, features),
+        Err(why) => Some(why.clone()),
+    };
+    let before = &vm.spec.definition;
+    let is_old =
+        |why: &String| api.host.defined_vmm(before) == Some(name) && misfit(before).as_ref() == Some(why);
+    match misfit(definition) {
+        Some(why) if !is_old(&why) => Err(conflict(why)),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a network to which only an admin may add a VM.

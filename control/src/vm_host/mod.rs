@@ -127,6 +127,16 @@ pub trait VmHost: Send + Sync {
         Ok(Vec::new())
     }
 
+    /// The name of a definition's VMM, if that is one which nodes define in a file.
+    fn defined_vmm(&self, _definition: &str) -> Option<String> {
+        None
+    }
+
+    /// Why that VMM cannot run the VM, if a node lists it with these `features`.
+    fn misfit(&self, _definition: &str, _features: &serde_json::Value) -> Option<String> {
+        None
+    }
+
     /// Whether a definition lets the guest only read a volume. The call does not block.
     fn defines_read_only(&self, _definition: &str, _volume: &str) -> bool {
         false

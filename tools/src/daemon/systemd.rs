@@ -61,9 +61,9 @@ pub(crate) fn is_ready() {
 
 /// Moves the process of a VM into a scope of its own with bounds on memory and threads, if the node is a service. If that fails the VM stays in the service's
 /// control group, where `KillMode=process` protects it.
-fn move_to_scope(spec: &VmSpec, pid: u32, tpm: Option<u32>) {
+fn move_to_scope(spec: &VmSpec, pid: u32, tpm: Option<u32>) -> Result<(), String> {
     let Ok(unit) = std::env::var(UNIT_ENV) else {
-        return;
+        return Ok(());
     };
     let (vm, memory) = (&spec.name, spec.memory.0);
     let memory_max = memory.saturating_add(memory / 8 + VMM_BYTES);
@@ -89,12 +89,8 @@ fn move_to_scope(spec: &VmSpec, pid: u32, tpm: Option<u32>) {
         // Units stop in reverse order, so systemd signals the VMM only after the node has ended.
         .args(["Before", "as", "1", &unit])
         .arg("0");
-    if let Err(why) = tell_systemd(&mut command) {
-        tracing::warn!(
-            vm,
-            "VM {vm} runs without a systemd scope of its own (is dbus installed?): busctl: {why}"
-        );
-    }
+    tell_systemd(&mut command)
+        .map_err(|why| format!("a systemd scope of its own (is dbus installed?): busctl: {why}"))
 }
 
 /// The scope of the VM's last run may still exist, so the name has the process id.

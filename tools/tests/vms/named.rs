@@ -247,6 +247,20 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
         "plain has no live migration",
     );
     cluster.refuses(1, &["vm", "pause", "web"], "no pause");
+    cluster.refuses(
+        1,
+        &["vm", "set", "web", "--boot", "cdrom"],
+        "it has no boot order",
+    );
+    fs::write(cluster.str("iso"), [1; 4096]).unwrap();
+    cluster.run(1, &["image", "create", "iso", "--from", &cluster.str("iso")]);
+    cluster.refuses(1, &["vm", "insert", "web", "iso"], "it has no CD-ROM drive");
+    let mut edit = cluster.command(1, &["vm", "edit", "web"]);
+    let edit = edit.env("VISUAL", "sed -i s/plain/pain/").output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&edit.stderr).contains("no node has a VMM pain"),
+        "{edit:?}"
+    );
     cluster.create_volume("more");
     cluster.refuses(1, &["vm", "add-volume", "web", "more"], "stop the VM first");
     assert_eq!(
@@ -259,4 +273,35 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
             .run(1, &["vm", "stop", "web"])
             .contains("its VMM has no power button")
     );
+}
+
+/// It has sockets of its own long before it connects.
+const LATE_VMM: &str = "import socket, sys, time
+pair, disk = socket.socketpair(), socket.socket(socket.AF_UNIX)
+time.sleep(8)
+disk.connect('web.vol')
+print('UNIBODY-GUEST OK connected', flush=True)
+time.sleep(600)";
+
+#[test]
+fn a_start_ends_only_when_the_vmm_has_its_disks() {
+    if !can_confine() {
+        return;
+    }
+    let (mut cluster, vmms) = (Cluster::start(2, "256M"), Vmms::new());
+    let answer = serde_json::json!({ "arguments": ["-Ic", LATE_VMM] });
+    let translator = vmms.write("translator", &format!("#!/bin/sed 1d\n{answer}"));
+    let file = format!(
+        "kind = 'command'\nprogram = '/usr/bin/python3'\ntranslator = '{translator}'\nfeatures = ['emulation']"
+    );
+    vmms.write("late.toml", &file);
+    vmms.give(&mut cluster, &[1]);
+    cluster.create_volume("web");
+    cluster.run(
+        1,
+        &["vm", "start", &cluster.definition("web", "32M"), "--vmm", "late"],
+    );
+    assert_eq!(cluster.guest_says("web"), "connected");
+    let events = cluster.run(1, &["events"]);
+    assert!(!events.contains("lost its disk"), "{events}");
 }

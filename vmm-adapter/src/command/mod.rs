@@ -58,7 +58,7 @@ impl Command {
     }
 }
 
-/// The number of sockets that a process has open. In its jail it can get them only by connecting.
+/// The number of sockets that a process has open. It may have pairs of its own, so only the node knows when it has all its disks.
 fn sockets(process: &Process) -> usize {
     let entries = fs::read_dir(format!("/proc/{}/fd", process.pid));
     let links = entries.into_iter().flatten().flatten();
@@ -76,8 +76,7 @@ impl Vmm for Command {
     fn probe(&self) -> Result<Probe, VmmError> {
         let (accel, notice) = self.accel(Accelerator::Auto)?;
         let program = self.file().program.clone();
-        // The contract does not include `--version`.
-        let version = version(&self.profile, &program).unwrap_or_else(|_| "unknown version".into());
+        let version = version(&self.profile, &program)?;
         let reason = notice.unwrap_or_else(|| KvmSigns::read().auto().1);
         Ok(Probe::new(
             &self.profile,

@@ -186,6 +186,14 @@ fn a_defined_vmm_runs_confined_or_not_at_all() {
             assert!(built.is_err_and(|error| error.to_string().contains(expected)));
         }
     }
+    let replaceable = node.define(&node.write("program", "", 0o757), answer, EMULATES);
+    assert!(
+        replaceable
+            .start(&node.spec())
+            .unwrap_err()
+            .to_string()
+            .contains("chmod go-w")
+    );
     node.define(PYTHON.as_ref(), answer, EMULATES);
     let alone = RuntimeRoot::new(node.root.path()).with_vmm_dir(node.dir.path().into());
     let error = alone

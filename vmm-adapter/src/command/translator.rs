@@ -3,6 +3,7 @@
 //! It reads text that operators have written, so it is confined, and chooses neither the program nor the name of a file.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
@@ -13,6 +14,8 @@ use crate::{Accel, Profile, VmSpec, VmmError};
 
 /// The version of the JSON that a translator reads. Keys are added without a new one.
 const VERSION: u32 = 1;
+/// Time for a translator to end.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a translator prints.
 #[derive(Deserialize)]
@@ -56,8 +59,13 @@ pub(super) fn run(profile: &Profile, spec: &VmSpec, accel: Accel, dir: &VmDir) -
     let translator = translator.expect("the file of a command names a translator");
     let failed = |why: String| profile.unsupported(format!("its translator {} {why}", translator.display()));
     let question = question(spec, accel, dir).to_string();
-    let printed = companion::ask(Command::new(translator), profile.reads(), question.as_bytes())
-        .map_err(|error| failed(error.to_string()))?;
+    let printed = companion::ask(
+        Command::new(translator),
+        profile.reads(),
+        question.as_bytes(),
+        TIMEOUT,
+    )
+    .map_err(|error| failed(error.to_string()))?;
     serde_json::from_slice(&printed).map_err(|error| {
         failed(format!(
             "has not printed JSON with `arguments` and `configuration` ({error})"

@@ -20,8 +20,7 @@ use crate::runtime::VmDir;
 
 /// The largest file of a tool: the root file system of an appliance, which is sparse.
 const TOOL_FILE_BYTES: u64 = 16 << 30;
-/// Time for the program of [`ask`] to end, and the pause between two checks.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two checks whether the program of [`ask`] has ended.
 const ANSWER_POLL: Duration = Duration::from_millis(2);
 /// Most bytes that it may print.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
@@ -91,7 +90,12 @@ pub fn confine_tool(command: &mut Command, homes: &[&Path]) -> io::Result<()> {
 
 /// Runs a program that writes no file and starts no other, with `input`. Returns what it has printed. An error reads well after the
 /// program's name.
-pub(crate) fn ask(mut command: Command, reads: &[PathBuf], input: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn ask(
+    mut command: Command,
+    reads: &[PathBuf],
+    input: &[u8],
+    timeout: Duration,
+) -> io::Result<Vec<u8>> {
     let failed = |error: io::Error| io::Error::other(format!("does not start: {error}"));
     let file = || io::Result::Ok(File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?));
     let (mut stdin, stdout, stderr) = (file()?, file()?, file()?);
@@ -102,7 +106,7 @@ pub(crate) fn ask(mut command: Command, reads: &[PathBuf], input: &[u8]) -> io::
         .stderr(stderr.try_clone()?);
     let entrance = entrance(&mut command, reads, &[], false).map_err(failed)?;
     enter_before_exec(&mut command, entrance);
-    let (mut child, end) = (command.spawn().map_err(failed)?, Instant::now() + ANSWER_TIMEOUT);
+    let (mut child, end) = (command.spawn().map_err(failed)?, Instant::now() + timeout);
     let status = loop {
         match child.try_wait()? {
             Some(status) => break status,
@@ -110,7 +114,7 @@ pub(crate) fn ask(mut command: Command, reads: &[PathBuf], input: &[u8]) -> io::
             None => {
                 child.kill()?;
                 crate::reaper::reap(child);
-                let seconds = ANSWER_TIMEOUT.as_secs();
+                let seconds = timeout.as_secs();
                 return Err(io::Error::other(format!("has not ended within {seconds} s")));
             }
         }

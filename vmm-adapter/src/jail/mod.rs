@@ -401,17 +401,22 @@ pub(crate) fn expected_gaps(
     user.into_iter().chain(landlock).collect()
 }
 
-/// Refuses a defined VMM that [`Jail::build`] would refuse for every VM. This starts no process.
+/// Refuses a defined VMM that [`Jail::build`] would refuse for every VM, or that others could replace. This starts no process.
 pub(crate) fn require_no_gaps(
     root: &RuntimeRoot,
     profile: &Profile,
     program: &Path,
     accel: Accel,
 ) -> Result<(), VmmError> {
-    match profile.file() {
-        Some(_) => refuse_gaps(profile, &expected_gaps(root, profile, program, accel, false)),
-        None => Ok(()),
+    let Some(file) = profile.file() else { return Ok(()) };
+    let mut programs = file.translator.as_deref().into_iter().chain([program]);
+    if let Some(path) = programs.find_map(user::writable_by_others) {
+        let path = path.display();
+        return Err(profile.unsupported(format!(
+            "other users could replace its program or translator: run `chmod go-w {path}`"
+        )));
     }
+    refuse_gaps(profile, &expected_gaps(root, profile, program, accel, false))
 }
 
 fn refuse_gaps(profile: &Profile, gaps: &[String]) -> Result<(), VmmError> {

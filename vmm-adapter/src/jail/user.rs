@@ -43,6 +43,20 @@ pub(super) fn is_public(path: &Path) -> bool {
         && path.canonicalize().is_ok_and(|path| is_reached(&path))
 }
 
+/// The file, if others than its owner can write it, or else a directory on the way in which every user can replace it.
+pub(super) fn writable_by_others(path: &Path) -> Option<PathBuf> {
+    let is_open = |path: &&Path| match path.metadata() {
+        Ok(meta) if meta.is_dir() => meta.mode() & 0o1002 == 0o2,
+        Ok(meta) => meta.mode() & 0o22 != 0,
+        Err(_) => false,
+    };
+    let real = path.canonicalize().ok()?;
+    path.ancestors()
+        .chain(real.ancestors())
+        .find(is_open)
+        .map(Path::to_owned)
+}
+
 /// The group that may use a device. Root's group would open too much else.
 fn group_of(device: &str) -> Option<Gid> {
     let meta = fs::metadata(device).ok()?;

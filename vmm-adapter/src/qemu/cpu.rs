@@ -46,11 +46,11 @@ impl Maker {
 
 /// The flags that a new guest gets beyond those of all releases.
 pub(crate) fn new_flags(machine: &Machine, accel: Accel, maker: Maker) -> Vec<String> {
-    let (windows, nested, is_amd) = (machine.windows, machine.nested, maker == Maker::Amd);
+    let (windows, nested, is_amd) = (machine.windows, machine.nested == Some(true), maker == Maker::Amd);
     let rules: [(bool, &[&str]); 7] = [
         (windows, &MORE_HYPER_V),
         (windows && is_amd, &[NO_ARCH_CAPABILITIES]),
-        (windows && !nested, &NO_NESTING),
+        (machine.nested == Some(false), &NO_NESTING),
         (nested && is_amd, &[SVM]),
         (nested && !is_amd, &[VMX]),
         (windows && nested, &[DIRECT_TIMERS]),
@@ -109,7 +109,7 @@ pub(crate) fn nesting_obstacle() -> Option<String> {
 mod tests {
     use super::*;
 
-    fn flags(windows: bool, nested: bool, accel: Accel, vendor: &str) -> Vec<String> {
+    fn flags(windows: bool, nested: Option<bool>, accel: Accel, vendor: &str) -> Vec<String> {
         let machine = Machine {
             windows,
             nested,
@@ -122,28 +122,34 @@ mod tests {
     }
 
     #[test]
-    fn windows_gets_the_flags_for_its_processor_and_nests_only_if_asked() {
+    fn windows_gets_the_flags_for_its_processor_and_nests_as_it_is_told() {
         let more = "hv-tlbflush,hv-ipi,hv-frequencies";
         for (windows, nested, vendor, expected) in [
-            (false, false, "AuthenticAMD", String::new()),
-            (false, true, "AuthenticAMD", "svm=on".into()),
-            (false, true, "GenuineIntel", "vmx=on".into()),
-            (true, false, "GenuineIntel", format!("{more},vmx=off,svm=off")),
+            (false, None, "AuthenticAMD", String::new()),
+            (false, Some(true), "AuthenticAMD", "svm=on".into()),
+            (false, Some(true), "GenuineIntel", "vmx=on".into()),
+            (true, None, "GenuineIntel", more.into()),
             (
                 true,
-                false,
+                Some(false),
+                "GenuineIntel",
+                format!("{more},vmx=off,svm=off"),
+            ),
+            (
+                true,
+                Some(false),
                 "AuthenticAMD",
                 format!("{more},arch-capabilities=off,vmx=off,svm=off"),
             ),
             (
                 true,
-                true,
+                Some(true),
                 "GenuineIntel",
                 format!("{more},vmx=on,hv-stimer-direct,hv-evmcs"),
             ),
             (
                 true,
-                true,
+                Some(true),
                 "HygonGenuine",
                 format!("{more},arch-capabilities=off,svm=on,hv-stimer-direct"),
             ),

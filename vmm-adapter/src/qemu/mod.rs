@@ -108,7 +108,7 @@ impl Vmm for Qemu {
             chosen.map_err(|problem| self.profile.unsupported(problem))?;
         }
         uefi::of(spec)?;
-        if spec.machine.nested
+        if spec.machine.nested == Some(true)
             && spec.accelerator != Accelerator::Tcg
             && let Some(problem) = cpu::nesting_obstacle()
         {

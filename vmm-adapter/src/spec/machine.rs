@@ -18,9 +18,9 @@ pub struct Machine {
     /// The guest is Windows: the clock has local time, and KVM offers the interfaces of Hyper-V.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub windows: bool,
-    /// The guest may run a hypervisor of its own. Without this key, only one that is not Windows and has the host's processor may.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub nested: bool,
+    /// Whether the guest may run a hypervisor of its own. Without this key it may if it has the host's processor. A new Windows gets `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nested: Option<bool>,
     /// The zone whose local time the hardware clock has, such as `Europe/Berlin`. Default: the node's for Windows, otherwise UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
@@ -82,7 +82,7 @@ impl Machine {
 
     /// Whether a key is set that nodes know only from control format 26 on.
     pub fn has_new_keys(&self) -> bool {
-        self.nested || self.time_zone.is_some()
+        self.nested.is_some() || self.time_zone.is_some()
     }
 
     /// Whether a text is a UUID.
@@ -342,13 +342,17 @@ mod tests {
     #[test]
     fn disks_come_and_go_without_end_and_a_file_without_a_machine_keeps_it() {
         let mut before = spec("a d0", "x");
-        (before.machine.windows, before.machine.nested) = (true, true);
+        (before.machine.windows, before.machine.nested) = (true, Some(true));
         before.machine.time_zone = Some("Asia/Tokyo".into());
         for number in 0..3 * VOLUMES_MAX {
             let mut after = spec(&format!("a d{number} d{}", number + 1), "x");
             after.follow(&before);
             before = VmSpec::parse(&after.to_toml().unwrap()).unwrap();
-            assert!(before.machine.windows && before.machine.nested && before.machine.time_zone.is_some());
+            assert!(
+                before.machine.windows
+                    && before.machine.nested.is_some()
+                    && before.machine.time_zone.is_some()
+            );
         }
     }
 
@@ -364,7 +368,8 @@ mod tests {
         );
         machine(&format!("uuid='{}'", Machine::uuid_of(1))).unwrap();
         for (keys, is_new) in [
-            ("windows=true\nnested=false", false),
+            ("windows=true", false),
+            ("nested=false", true),
             ("nested=true", true),
             ("time_zone='Europe/Kiev'", true),
         ] {

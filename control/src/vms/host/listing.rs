@@ -19,9 +19,6 @@ use crate::vm_host::VmHost;
 /// A quiet VMM is asked after this time all the same. Its log cannot grow on a full disk.
 const QUIET_MAX: Duration = Duration::from_secs(600);
 
-/// A VMM without reconnection has lost a disk whose socket has had no client for so long. It may connect to its disks one by one.
-const CONNECT_TIME: Duration = Duration::from_secs(1);
-
 /// The result of a listing, besides the names of the VMs that run.
 #[derive(Default)]
 pub(super) struct Listed {
@@ -33,6 +30,8 @@ pub(super) struct Listed {
     pub(super) troubles: BTreeMap<String, String>,
     /// Why the guests under KVM have no huge pages.
     pub(super) small_pages: Option<String>,
+    /// The VMs without reconnection that have a disk without a client, with their process ids.
+    closed: BTreeMap<String, Option<u32>>,
     /// The VMs that run.
     guests: BTreeMap<String, Arc<Quiet>>,
     /// When the firmware for Secure Boot was read, and its checksum.
@@ -220,7 +219,7 @@ impl Host {
         let unlimited = (!is_starting)
             .then(|| self.apply_cpu_limit(name, pid, cpu_percent).err())
             .flatten();
-        let trouble = (self.check_disks(&*vmm, name, is_paused))
+        let trouble = (self.check_disks(&*vmm, name, is_paused, listed))
             .or(unserved.map(|why| format!("the drives and variables of VM {name} are not served: {why:#}")))
             .or(unreached.map(|why| format!("VM {name} can not reach a disk: {}", chain(&why))))
             .or(unlimited.map(|why| format!("the limit of VM {name} on CPU is not applied: {why}")));
@@ -270,27 +269,28 @@ impl Host {
             .unwrap_or_default()
     }
 
-    /// The disks of a VM whose connections have closed.
-    fn closed_disks(&self, name: &str) -> Vec<String> {
-        let disks = self.spec(name).map(|spec| spec.volumes).unwrap_or_default();
-        let mut closed = Vec::from_iter(disks.into_iter().map(|disk| disk.name));
-        for pause in [Duration::ZERO, CONNECT_TIME] {
-            if !closed.is_empty() {
-                std::thread::sleep(pause);
-                let unconnected = self.unconnected();
-                closed.retain(|disk| unconnected.contains(disk));
-            }
-        }
-        closed
+    /// The disks of a VM that have no client.
+    pub(super) fn closed_disks(&self, spec: &VmSpec) -> Vec<String> {
+        let (unconnected, disks) = (self.unconnected(), spec.volumes.iter());
+        disks
+            .filter_map(|disk| unconnected.get(&disk.name).cloned())
+            .collect()
     }
 
     /// Kills a VM that has lost a disk, so that it is started again, if it is highly available or its VMM never reconnects. Of any
     /// other VM that has, it returns the trouble.
-    fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool) -> Option<String> {
+    fn check_disks(&self, vmm: &dyn Vmm, name: &str, is_paused: bool, listed: &mut Listed) -> Option<String> {
         let (pid, reconnects) = (self.pid(name), vmm.profile().has(Feature::Reconnect));
         let lost = match reconnects {
             true => vmm.lost_volumes(name),
-            false => self.closed_disks(name),
+            false => {
+                let closed = self.closed_disks(&self.spec(name).ok()?);
+                listed
+                    .closed
+                    .extend((!closed.is_empty()).then(|| (name.to_owned(), pid)));
+                // The answer may be older than a start that has just ended, so the last listing has to agree.
+                Some(closed).filter(|_| lock(&self.listed).closed.get(name) == Some(&pid))?
+            }
         };
         let lost = say_lost(vmm, name, &lost)?;
         // The search takes time, in which the VM may have been restarted.

@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use agents::Agents;
-use anyhow::Context;
+use anyhow::{Context, ensure};
 pub use huge_pages::small_pages;
 use listing::{Listed, Quiet};
 use node::{Node, lock};
@@ -35,7 +35,8 @@ use unibody_client::vm_control::{GuestReport, VmAct, VmChange, VmNeeds};
 use unibody_vmm_adapter::migration::Frozen;
 use unibody_vmm_adapter::spec::Machine;
 use unibody_vmm_adapter::{
-    Feature, Phase, RuntimeRoot, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec, choose, find,
+    Feature, Phase, Process, RuntimeRoot, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind, VolumeSpec,
+    choose, find,
 };
 pub use worker::needs_bios;
 
@@ -44,13 +45,15 @@ use crate::vm_host::{NodeVolumes, Quiesced, VmConsole, VmHost, VmMover, VmNic, n
 /// How long the stop of a VM waits until its UEFI variables and TPM are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVE_PAUSE: Duration = Duration::from_millis(20);
+/// Time for a VMM without an adapter to connect to its disks.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node that stops waits for the end of its moves.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The control groups of VMMs.
 pub struct Scopes {
-    /// Puts the VMM with this process id into a group of its own, and its TPM if it has one.
-    pub enter: fn(&VmSpec, u32, Option<u32>),
+    /// Puts the VMM with this process id into a group of its own, and its TPM if it has one. An error follows "without".
+    pub enter: fn(&VmSpec, u32, Option<u32>) -> Result<(), String>,
     /// Limits the VM with this name and process id to so many percent of a core. Zero removes the limit.
     pub limit_cpu: fn(&str, u32, u32) -> Result<(), String>,
 }
@@ -100,7 +103,7 @@ impl Host {
             frozen: Mutex::default(),
             memory: Mutex::default(),
             scopes: Scopes {
-                enter: |_, _, _| {},
+                enter: |_, _, _| Ok(()),
                 limit_cpu: |_, _, _| Err("the node has no control groups".into()),
             },
         }
@@ -158,11 +161,37 @@ impl Host {
         self.root.path().join(name).join("notices")
     }
 
-    /// Puts a new VMM into its control group, which has no limit on CPU yet.
-    fn enter_scope(&self, spec: &VmSpec, pid: u32) {
+    /// Puts a new VMM into its control group, which has no limit on CPU yet. A failure is logged, too.
+    fn enter_scope(&self, spec: &VmSpec, pid: u32) -> Result<(), String> {
         // After a reboot of the machine, a VMM may have the process id of the last one.
         std::fs::remove_file(self.cpu_limit_file(&spec.name)).ok();
-        (self.scopes.enter)(spec, pid, self.root.tpm_process(&spec.name).map(|tpm| tpm.pid));
+        let (vm, tpm) = (&spec.name, self.root.tpm_process(&spec.name).map(|tpm| tpm.pid));
+        (self.scopes.enter)(spec, pid, tpm)
+            .inspect_err(|what| tracing::warn!(vm, "VM {vm} runs without {what}"))
+    }
+
+    /// Ends the start of a VMM that runs. A defined one must have its scope, and one without an adapter all its disks.
+    fn complete_start(&self, vmm: &dyn Vmm, spec: &VmSpec, process: Process) -> anyhow::Result<()> {
+        let name = vmm.name();
+        if let Err(what) = self.enter_scope(spec, process.pid) {
+            ensure!(
+                name.built_in().is_some(),
+                "{name} is a defined VMM, and does not run without {what}"
+            );
+        }
+        let end = Instant::now() + CONNECT_TIMEOUT;
+        while vmm.profile().kind().is_none()
+            && let Some(disk) = self.closed_disks(spec).first()
+        {
+            let log = self.root.path().join(&spec.name).join("vmm.log");
+            ensure!(
+                process.is_alive() && Instant::now() < end,
+                "{name} has not connected to volume {disk}: see {}",
+                log.display()
+            );
+            std::thread::sleep(5 * SAVE_PAUSE);
+        }
+        Ok(())
     }
 
     fn cpu_limit_file(&self, name: &str) -> PathBuf {
@@ -324,7 +353,9 @@ impl VmHost for Host {
         let start = || {
             let started = adapter.start(&spec)?;
             self.set_paused(&spec.name, false);
-            self.enter_scope(&spec, started.process.pid);
+            // The user needs the first error.
+            self.complete_start(&*adapter, &spec, started.process)
+                .inspect_err(|_| _ = adapter.kill(&spec.name))?;
             let notices: Vec<_> = notice.into_iter().chain(started.notices).collect();
             // The VM runs, and the log has the notices too.
             std::fs::write(self.notices_file(&spec.name), notices.join("\n")).ok();
@@ -359,6 +390,24 @@ impl VmHost for Host {
 
     fn privileges(&self, definition: &str) -> Result<Vec<String>, String> {
         Ok(Definition::parse(definition)?.privileges())
+    }
+
+    fn defined_vmm(&self, definition: &str) -> Option<String> {
+        Some(Definition::parse(definition).ok()?.defined_vmm()?.to_string())
+    }
+
+    fn misfit(&self, definition: &str, features: &serde_json::Value) -> Option<String> {
+        let Definition { vmm, spec } = Definition::parse(definition).ok()?;
+        let has = Feature::ALL.into_iter().filter(|one| {
+            features
+                .as_array()
+                .is_some_and(|all| all.contains(&serde_json::json!(one)))
+        });
+        Some(
+            spec.check_features(&vmm?, &Vec::from_iter(has))
+                .err()?
+                .to_string(),
+        )
     }
 
     fn defines_read_only(&self, definition: &str, volume: &str) -> bool {

@@ -52,7 +52,8 @@ impl Host {
         if let Some(pid) = self.pid(name).filter(|pid| Some(*pid) != before)
             && let Some(spec) = spec.or_else(|| self.root.spec(name).ok())
         {
-            self.enter_scope(&spec, pid);
+            // The guest exists, and has to go on.
+            self.enter_scope(&spec, pid).ok();
         }
         outcome.map_err(|error| chain(&error))
     }
@@ -153,7 +154,7 @@ impl VmMover for Host {
         let _booking = self.book_copy(&vm.spec);
         let load = || {
             Ok(migration::receive(&self.root, &vm, from, &|pid| {
-                self.enter_scope(&vm.spec, pid)
+                _ = self.enter_scope(&vm.spec, pid)
             })?)
         };
         let loaded = self.services.start(

@@ -8,7 +8,7 @@ use unibody_client::layout::{Code, LayoutChange, NewLayout};
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
 use unibody_client::{Serving, Target};
-use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS};
+use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS, FORMAT_WITH_VMMS};
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, Publish, SpecError, VmSpec};
 
 use super::homes::Homes;
@@ -222,6 +222,11 @@ impl<'a> NewVm<'a> {
                 self.create(volume, VARIABLES_BYTES as u64, None)?;
             }
             caller.check()?;
+            let mut spec = spec.clone();
+            // Windows may start a hypervisor unasked, which freezes on some processors.
+            if spec.machine.windows && client.status()?.format >= FORMAT_WITH_VMMS {
+                spec.machine.nested.get_or_insert(false);
+            }
             client.define_new_vm(name, spec.to_toml()?)
         });
         for name in self.created.iter().filter(|_| made.is_err()) {

@@ -42,10 +42,7 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: 
     let (name, definition) = from_file(file, vmm)?;
     let new = VmSpec::parse_unplaced(&definition)?;
     let known = client.status()?.vms.into_iter().find(|vm| vm.name == name);
-    // A VM keeps the VMM that it has, even while no node can run it.
-    if let Some(vmm) = new.vmm.as_ref().filter(|vmm| vmm.built_in().is_none())
-        && (known.is_none() || !fetch(client, &name).is_ok_and(|(had, _)| had.vmm == new.vmm))
-    {
+    if let Some(vmm) = new.vmm.as_ref().filter(|vmm| vmm.built_in().is_none()) {
         new.check_features(vmm, &super::vmms::features(client, vmm)?)?;
     }
     let mut dropped = known.map(|vm| vm.volumes).unwrap_or_default();

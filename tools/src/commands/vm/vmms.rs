@@ -103,10 +103,6 @@ pub(super) fn features(client: &Client, vmm: &VmmName) -> Result<Vec<Feature>> {
 /// A notice of what a VM would do without under a VMM.
 pub(super) fn will_lack(client: &Client, name: &str, to: &VmmName) -> Result<Option<String>> {
     let (spec, has) = (spec_of(&client.vm(name)?.definition)?, features(client, to)?);
-    // The node has the last word on a built-in VMM, for which a stopped VM was never refused.
-    if to.built_in().is_none() {
-        spec.check_features(to, &has)?;
-    }
     Ok(spec.lacks_under(to, &has))
 }
 
