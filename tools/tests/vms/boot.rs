@@ -268,6 +268,11 @@ fn the_machine_for_windows_11_starts_and_migrates() {
     cluster.shell("yes medium | head -c 1M >cd.iso");
     let line = words("vm create a --windows --uefi --memory 256M --disk 64M --no-ha --no-start --iso");
     cluster.run(1, &[&line[..], &[&cluster.str("cd.iso")]].concat());
+    assert!(
+        cluster
+            .run(1, &words("vm show a --toml"))
+            .contains("nested = false")
+    );
     cluster.start_vm(1, "a").unwrap();
     cluster.console_shows(1, "a", "BdsDxe");
     let devices = |node| {

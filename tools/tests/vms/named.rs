@@ -252,8 +252,8 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
         &["vm", "set", "web", "--boot", "cdrom"],
         "it has no boot order",
     );
-    fs::write(cluster.str("iso"), [1; 4096]).unwrap();
-    cluster.run(1, &["image", "create", "iso", "--from", &cluster.str("iso")]);
+    fs::write(cluster.str("cd.iso"), [1; 4096]).unwrap();
+    cluster.run(1, &["image", "create", "iso", "--from", &cluster.str("cd.iso")]);
     cluster.refuses(1, &["vm", "insert", "web", "iso"], "it has no CD-ROM drive");
     let mut edit = cluster.command(1, &["vm", "edit", "web"]);
     let edit = edit.env("VISUAL", "sed -i s/plain/pain/").output().unwrap();

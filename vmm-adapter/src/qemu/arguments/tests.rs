@@ -146,7 +146,7 @@ fn running(keys: &str) -> Hardware {
 #[test]
 fn a_running_windows_keeps_the_flags_of_its_start() {
     let mut spec = spec();
-    spec.machine.windows = true;
+    (spec.machine.windows, spec.machine.nested) = (true, Some(false));
     let (dir, passed) = (RuntimeRoot::new("/r").vm("v"), Passed::default());
     let line = |running| arguments(&spec, Accel::Kvm, &dir, &passed, None, (7, 2), running);
     let processor = |line: Vec<String>| line.into_iter().skip_while(|word| word != "-cpu").nth(1).unwrap();
