@@ -151,7 +151,10 @@ function Summary({ vm, detail }: { vm: Vm; detail?: VmDetail }) {
         </Card>
         <Drives vm={vm} spec={spec} />
       </div>
-      <Notice tone="plain" text={[...notices, ...gaps.map((gap) => `Its VMM is not fully confined: ${gap}`)].join('\n')} />
+      <Notice
+        tone="plain"
+        text={[...notices, ...gaps.map((gap) => `Its VMM is not fully confined: ${gap}`)].join('\n')}
+      />
       {vm.state === 'running' && <WaitsCard vm={vm.name} />}
       <LoadCard of={`vm/${vm.name}`} />
     </>
