@@ -16,6 +16,7 @@ use super::node::output;
 use crate::cluster::moves::CMDLINE;
 use crate::vms::named::{Vmms, outlives_its_node, runs_under, start_worker, swap};
 
+const PYTHON: &str = "/usr/bin/python3";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The first process on the volume. It counts its boots there.
 const INIT: &str = "#!/busybox sh
@@ -43,6 +44,27 @@ fn unpack_kernel(image: &Path, to: &Path) -> Result<()> {
     Ok(fs::write(to, unibody_harness::run(&mut command)?.stdout)?)
 }
 
+/// Adds a program of this computer, with its libraries. See [`install`].
+fn add_program(files: &Path, program: &Path) -> Result<()> {
+    fs::create_dir_all(files.join("libraries"))?;
+    for library in shared_libraries(program)? {
+        fs::copy(
+            &library,
+            files
+                .join("libraries")
+                .join(Path::new(&library).file_name().unwrap()),
+        )?;
+    }
+    Ok(fs::copy(program, files.join("bin").join(program.file_name().unwrap())).map(drop)?)
+}
+
+/// In the machine, which has no Python of its own: puts it and the libraries below `/usr`, where a translator may read them.
+fn install() -> Result<()> {
+    let script = "cp --update=none /srv/libraries/* /usr/lib/x86_64-linux-gnu; cp /srv/bin/python3 /usr/bin
+        cd /srv/python; mkdir /usr/lib/$(ls); mount --bind $(ls) /usr/lib/$(ls)";
+    output(Command::new("sh").args(["-ec", script])).map(drop)
+}
+
 fn prepare(dir: &Path) -> Result<()> {
     prepare_cluster(dir)?;
     let files = dir.join("files");
@@ -59,6 +81,9 @@ fn prepare(dir: &Path) -> Result<()> {
             .unwrap_or_default()
     );
     fs::copy(program, files.join("bin/firecracker"))?;
+    add_program(&files, PYTHON.as_ref())?;
+    let copy = "import os, shutil, sys; lib = os.path.dirname(os.__file__); shutil.copytree(lib, f'{sys.argv[1]}/{os.path.basename(lib)}')";
+    output(Command::new(PYTHON).args(["-Ic", copy]).arg(files.join("python")))?;
     unpack_kernel(&files.join("kernel"), &files.join("vmlinux"))?;
     let root = Vmms::new();
     root.write("init", INIT);
@@ -71,17 +96,8 @@ fn prepare(dir: &Path) -> Result<()> {
 /// Adds what the drill builds its guest from: the kernel's drivers, and fio with its libraries.
 fn prepare_drill(dir: &Path) -> Result<()> {
     prepare(dir)?;
-    let (files, fio) = (dir.join("files"), tool("fio", "fio")?);
-    fs::create_dir(files.join("libraries"))?;
-    for library in shared_libraries(&fio)? {
-        fs::copy(
-            &library,
-            files
-                .join("libraries")
-                .join(Path::new(&library).file_name().unwrap()),
-        )?;
-    }
-    fs::copy(fio, files.join("bin/fio"))?;
+    let files = dir.join("files");
+    add_program(&files, &tool("fio", "fio")?)?;
     let kernel = small_boot_files(&crate::guest::cache(), &files)?.0;
     let script = "mkdir $0/boot; mv $0/vmlinux $0/boot; find lib/modules -name 'virtio*.ko*' -exec cp --parents {} $0 ';'";
     let mut command = Command::new("sh");
@@ -133,6 +149,7 @@ fn boots_swaps_and_fails_over() -> Result<()> {
     if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
         return machine::run("firecracker::boots", machine::cluster_with(prepare));
     }
+    install()?;
     let (mut cluster, vmms) = (Cluster::start(3, "1G"), define());
     vmms.give(&mut cluster, &[1, 2, 3]);
     println!("{}", cluster.run(1, &["vm", "vmms"]));
@@ -156,8 +173,7 @@ fn is_compared_with_two_other_vmms() -> Result<()> {
     if std::env::var_os("UNIBODY_IN_MACHINE").is_none() {
         return machine::run("firecracker::is_compared", machine::cluster_with(prepare_drill));
     }
-    let add_libraries = "cp --update=none /srv/libraries/* /usr/lib/x86_64-linux-gnu";
-    output(Command::new("sh").args(["-ec", add_libraries]))?;
+    install()?;
     let (mut command, vmms) = (program(), define());
     command.args(
         "--json drill vmm --demo --via cloud-hypervisor,qemu,firecracker --seconds 2 --size 64M".split(' '),

@@ -160,6 +160,14 @@ fn a_translator_is_confined_and_its_failures_have_reasons() {
         }
         assert!(node.root.running("a").unwrap().is_none());
     }
+    let vmm = node.define(PYTHON.as_ref(), "", EMULATES);
+    node.write("translator", &format!("#!{PYTHON}\r\n"), 0o755);
+    assert!(
+        vmm.start(&node.spec())
+            .unwrap_err()
+            .to_string()
+            .contains("without CRLF")
+    );
 }
 
 #[test]

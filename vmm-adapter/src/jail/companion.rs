@@ -96,7 +96,15 @@ pub(crate) fn ask(
     input: &[u8],
     timeout: Duration,
 ) -> io::Result<Vec<u8>> {
-    let failed = |error: io::Error| io::Error::other(format!("does not start: {error}"));
+    let failed = |error: io::Error| {
+        io::Error::other(match error.kind() {
+            // The caller has found the program itself.
+            io::ErrorKind::NotFound => {
+                "does not start: install the interpreter in its first line, and save it without CRLF".into()
+            }
+            _ => format!("does not start: {error}"),
+        })
+    };
     let file = || io::Result::Ok(File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?));
     let (mut stdin, stdout, stderr) = (file()?, file()?, file()?);
     stdin.write_all(input).and_then(|()| stdin.rewind())?;
