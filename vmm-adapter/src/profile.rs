@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::lines::line_of;
 use crate::{Feature, VmmError, VmmKind, VmmName};
 
-/// Environment variable that names another directory than [`VMM_DIR`].
+/// Environment variable that names another directory than `/etc/unibody/vmms`.
 pub const VMM_DIR_ENV: &str = "UNIBODY_VMM_DIR";
 /// The directory with the files that define VMMs.
 pub(crate) const VMM_DIR: &str = "/etc/unibody/vmms";
