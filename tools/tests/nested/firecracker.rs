@@ -185,7 +185,7 @@ fn is_compared_with_two_other_vmms() -> Result<()> {
         .output()?;
     let certificate: Value = serde_json::from_slice(&done.stdout)?;
     each(&certificate["vmms"]).for_each(|vmm| println!("{vmm}"));
-    assert!(done.status.success(), "{certificate}");
+    assert!(done.status.success(), "{}", certificate["rows"]);
     let kills = Vec::from_iter(each(&certificate["vmms"]).map(|vmm| {
         crate::cluster::vmm_drills::assert_measured(vmm);
         assert_eq!((&vmm["upgrade"], &vmm["gaps"]), (&json!("goes-on"), &json!([])));

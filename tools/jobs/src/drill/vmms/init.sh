@@ -7,6 +7,8 @@
 export PATH=/bin LD_LIBRARY_PATH=/lib
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
+# fio aborts if the size of a cache line is no power of two, as some VMMs report it. Without the file it takes a default.
+mount -t tmpfs none /sys/devices/system/cpu/cpu0/cache 2>/dev/null
 
 say() {
     line="UNIBODY-GUEST OK $1"
