@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ fn available() -> u64 {
     MachineUsage::read(&[]).unwrap().memory_available
 }
 
-/// The command line of the VMM of `v0`, without what needs a node: the hold at the start, and the descriptor of the log.
+/// The command line of the VMM of `v0`, without what needs a node: the hold at the start, and the descriptors of log and memory.
 fn command_line(site: &Site) -> Vec<String> {
     let (node, process) = (1..=3)
         .find_map(|node| Some((node, site.cluster.vmm(node, "v0")?)))
@@ -48,6 +48,11 @@ fn command_line(site: &Site) -> Vec<String> {
             .map(String::from),
     );
     words.retain(|word| word != "-S" && word != "-add-fd" && !word.starts_with("fd="));
+    for word in &mut words {
+        if let Some((memory, _)) = word.split_once(",mem-path=") {
+            *word = memory.replace("memory-backend-file", "memory-backend-memfd");
+        }
+    }
     words
 }
 
@@ -75,12 +80,17 @@ fn by_script(site: &Site, line: &[String], count: usize) -> f64 {
                 .iter()
                 .map(|word| word.replace("live v0", &format!("live {name}"))),
         );
-        let vmm = command.current_dir(&dir).stderr(Stdio::null()).spawn().unwrap();
-        vmms.lock().unwrap().push(Owned::new(vmm));
-        let checked = || verdict(&Path::join(&dir, "tty.log")).ok_or("the guest has said nothing");
+        let errors = fs::File::create(dir.join("errors")).unwrap();
+        let mut vmm = Owned::new(command.current_dir(&dir).stderr(errors).spawn().unwrap());
+        let checked = || {
+            let errors = || fs::read_to_string(dir.join("errors")).unwrap();
+            assert!(vmm.is_alive(), "the script's VMM has ended: {}", errors());
+            verdict(&Path::join(&dir, "tty.log")).ok_or("the guest has said nothing")
+        };
         retry(TIMEOUT, Duration::from_millis(50), checked)
             .unwrap()
             .unwrap();
+        vmms.lock().unwrap().push(vmm);
     });
     begun.elapsed().as_secs_f64()
 }

@@ -421,7 +421,7 @@ pub(crate) const SUITES: &[Suite] = &[
         name: "benches",
         minutes: 5,
         tests: &["unibody-benches::bench/"],
-        sources: &["benches/", "tests/harness/"],
+        sources: &["benches/", "tests/harness/", "vmm-adapter/src/qemu/"],
         load: Load::Guests,
         ..SLOW
     },
