@@ -18,6 +18,7 @@ const COMMITS_MAX: u64 = 100;
 /// These variables only say where a tool is. Any other that begins with `UNIBODY` may change what a suite checks.
 pub(crate) const TOOLS: &[&str] = &[
     "UNIBODY_CLOUD_HYPERVISOR",
+    "UNIBODY_FIRECRACKER",
     "UNIBODY_FIRMWARE",
     "UNIBODY_MINIO",
     "UNIBODY_QEMU",

@@ -46,7 +46,7 @@ pub(crate) fn list() -> Result<()> {
             Standing::Earlier(_) => "passed, and only other code has changed",
             Standing::Passed => "passed",
         };
-        println!("{:17}{:3.0} min  {standing}", suite.name, record.minutes(suite));
+        println!("{:19}{:3.0} min  {standing}", suite.name, record.minutes(suite));
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ impl Session {
     }
 
     fn note(&mut self, suite: &Suite, text: &str) {
-        self.summary.push(format!("{:17}{text}", suite.name));
+        self.summary.push(format!("{:19}{text}", suite.name));
     }
 
     /// Only a run with a deadline may leave out a suite that this machine cannot run.
