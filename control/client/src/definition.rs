@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use unibody_state::{
     FORMAT_OLDEST, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION, FORMAT_WITH_NETWORKS,
     FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
@@ -304,7 +305,7 @@ pub fn queues(asked: Option<u16>, spec: &VmSpec) -> u16 {
 }
 
 /// The same as [`spec_of`], without the images that `vm insert` has put in. They are no part of backups and clones.
-pub fn without_inserted(definition: &serde_json::Value, target: &Target) -> anyhow::Result<VmSpec> {
+pub fn without_inserted(definition: &Value, target: &Target) -> anyhow::Result<VmSpec> {
     let mut spec = spec_of(definition)?;
     let volumes = if spec.cdroms.is_empty() {
         Vec::new()
@@ -321,7 +322,7 @@ pub fn without_inserted(definition: &serde_json::Value, target: &Target) -> anyh
 }
 
 /// The specification in a definition as the API returns it. Its volumes have no sockets.
-pub fn spec_of(definition: &serde_json::Value) -> anyhow::Result<VmSpec> {
+pub fn spec_of(definition: &Value) -> anyhow::Result<VmSpec> {
     let Definition { vmm, mut spec } = Definition::deserialize(definition)
         .context("the VM's definition can not be read: use the version of the program that the nodes run")?;
     spec.volumes.iter_mut().for_each(|volume| volume.socket.clear());
@@ -340,6 +341,18 @@ pub fn from_file(path: &Path, vmm: Option<VmmName>) -> anyhow::Result<(String, S
     let mut table: toml::Table = toml::from_str(&text)?;
     table.insert("vmm".into(), vmm.to_string().into());
     Ok((spec.name, toml::to_string(&table)?))
+}
+
+/// What a node's list of VMMs says about one of them: its features, or why it cannot run there.
+pub fn listed_vmm<'a>(listed: &'a Value, name: &str) -> Option<Result<&'a Value, &'a str>> {
+    let entry = listed.as_array()?.iter().find(|entry| entry["vmm"] == name)?;
+    Some(entry["error"].as_str().map_or(Ok(&entry["features"]), Err))
+}
+
+/// The features in such a list that this version knows.
+pub fn known_features(features: &Value) -> Vec<Feature> {
+    let all = features.as_array().into_iter().flatten();
+    all.filter_map(|one| Feature::deserialize(one).ok()).collect()
 }
 
 /// Whether a definition says `protected = false`. One that only lacks the key may be from before the VM was protected.

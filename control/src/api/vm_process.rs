@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde_json::Value;
 use unibody_client::api::{Cause, Swap, VmDetail, VmStop, VolumeOff};
+use unibody_client::definition::listed_vmm;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
@@ -249,8 +250,7 @@ pub(super) async fn swap_vm(
         // The VM must not be shut down if its node cannot run the other VMM.
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;
         let vmms = vmms.map_err(conflict)?;
-        let mut vmms = vmms.as_array().into_iter().flatten();
-        let found = vmms.find(|vmm| vmm["vmm"] == to.as_str());
+        let broken = listed_vmm(&vmms, &to).and_then(Result::err);
         // A node of an earlier version refuses this question.
         let (vmm, definition) = (
             to.clone(),
@@ -258,7 +258,7 @@ pub(super) async fn swap_vm(
         );
         let check = request(&name, VmAct::CheckVmm { vmm, definition });
         let unfit = api.ask(&view.state, node, check).await.unwrap_or_default();
-        if let Some(why) = found.and_then(|vmm| vmm["error"].as_str()).or(unfit.as_str()) {
+        if let Some(why) = broken.or(unfit.as_str()) {
             let node = name_of(&view.state, node);
             return Err(conflict(format!("VM {name} is on node {node}, where {why}")));
         }

@@ -4,6 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
+use unibody_client::definition::listed_vmm;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
@@ -140,15 +141,13 @@ pub(super) async fn check_vmm(api: &Api, state: &Control, vm: &Vm, definition: &
         .chain(state.nodes.keys().copied())
     {
         let listed = api.ask(state, node, LocalRequest::Vmms).await.unwrap_or_default();
-        let mut entries = listed.as_array().into_iter().flatten();
-        if let Some(entry) = entries.find(|entry| entry["vmm"] == name) {
-            match entry["error"].as_str() {
-                Some(error) => features = Err(format!("on node {}, {error}", name_of(state, node))),
-                None => {
-                    features = Ok(entry["features"].clone());
-                    break;
-                }
+        match listed_vmm(&listed, &name) {
+            Some(Ok(found)) => {
+                features = Ok(found.clone());
+                break;
             }
+            Some(Err(error)) => features = Err(format!("on node {}, {error}", name_of(state, node))),
+            None => {}
         }
     }
     let misfit = |definition: &str| match &features {

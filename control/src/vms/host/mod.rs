@@ -29,7 +29,7 @@ use listing::{Listed, Quiet};
 use node::{Node, lock};
 use services::Services;
 use unibody_client::api::Problem;
-use unibody_client::definition::{Definition, check, queues, spec_of};
+use unibody_client::definition::{Definition, check, known_features, queues, spec_of};
 use unibody_client::text::chain;
 use unibody_client::vm_control::{GuestReport, VmAct, VmChange, VmNeeds};
 use unibody_vmm_adapter::migration::Frozen;
@@ -398,16 +398,8 @@ impl VmHost for Host {
 
     fn misfit(&self, definition: &str, features: &serde_json::Value) -> Option<String> {
         let Definition { vmm, spec } = Definition::parse(definition).ok()?;
-        let has = Feature::ALL.into_iter().filter(|one| {
-            features
-                .as_array()
-                .is_some_and(|all| all.contains(&serde_json::json!(one)))
-        });
-        Some(
-            spec.check_features(&vmm?, &Vec::from_iter(has))
-                .err()?
-                .to_string(),
-        )
+        let checked = spec.check_features(&vmm?, &known_features(features));
+        Some(checked.err()?.to_string())
     }
 
     fn defines_read_only(&self, definition: &str, volume: &str) -> bool {

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 use unibody_client::Client;
-use unibody_client::definition::spec_of;
+use unibody_client::definition::{known_features, listed_vmm, spec_of};
 use unibody_client::local_request::LocalRequest;
 use unibody_vmm_adapter::{Feature, VmmName};
 
@@ -83,18 +83,10 @@ pub(super) fn features(client: &Client, vmm: &VmmName) -> Result<Vec<Feature>> {
         "no node has a VMM {vmm}: see `unibody vm vmms`, or define it in /etc/unibody/vmms/{vmm}.toml"
     );
     for (node, found) in of_nodes(client)? {
-        let found = found.unwrap_or_default();
-        let Some(entry) = list(&found).find(|entry| entry["vmm"] == vmm.to_string()) else {
-            continue;
-        };
-        match entry["error"].as_str() {
-            Some(error) => reason = format!("on node {node}, {error}"),
-            // A later version may know more features.
-            None => {
-                return Ok(list(&entry["features"])
-                    .filter_map(|one| serde_json::from_value(one.clone()).ok())
-                    .collect());
-            }
+        match listed_vmm(&found.unwrap_or_default(), &vmm.to_string()) {
+            Some(Ok(features)) => return Ok(known_features(features)),
+            Some(Err(error)) => reason = format!("on node {node}, {error}"),
+            None => {}
         }
     }
     bail!(reason)
