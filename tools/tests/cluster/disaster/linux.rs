@@ -60,7 +60,7 @@ fn a_linux_guest_keeps_its_files_through_every_disaster() {
     let script: String = SCRIPT.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (path, serial) = (first.str("vm.toml"), first.str("web.serial"));
     let text = format!(
-        "name = 'web'\nmemory = '512M'\nserial_log = '{serial}'\n\
+        "name = 'web'\nmemory = '512M'\nvmm = 'qemu'\nserial_log = '{serial}'\n\
          [boot]\nkernel = {kernel:?}\ninitramfs = {initramfs:?}\ncmdline = '{CMDLINE} script={script}'\n[[volumes]]\nname = 'web'\n"
     );
     fs::write(&path, text).unwrap();
