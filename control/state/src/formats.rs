@@ -64,13 +64,15 @@ pub const FORMAT_WITH_VMMS: u32 = 26;
 pub const FORMAT_WITH_VOLUME_RENAMING: u32 = 27;
 /// The first format with static addresses of guests, and with addresses of nodes that are only for users.
 pub const FORMAT_WITH_ADDRESSES: u32 = 27;
+/// The first format with the safe defaults, which `docs/formats/control.md` lists.
+pub const FORMAT_WITH_SAFE_DEFAULTS: u32 = 28;
 /// The newest format. A format covers the JSON form of states and commands, and the rules of [`State::apply`]. Raise it
 /// for a new field, and for every change by which an equal command has another effect on an equal state.
 ///
 /// A state follows the rules of its own format, [`State::format`]. [`Command::UseFormat`] raises that once every node
 /// of the cluster supports the newer one. Until then nothing is written that needs the newer format, so that nodes of
 /// both versions can follow one log.
-pub const FORMAT: u32 = 27;
+pub const FORMAT: u32 = 28;
 
 /// Refuses a request that needs a newer format than the cluster has. `State::apply` has its own checks.
 pub fn require_format(present: u32, needed: u32) -> Result<(), &'static str> {
