@@ -89,9 +89,7 @@ impl Command {
             Command::Layout(
                 super::LayoutCommand::Create { home: Some(_), .. } | super::LayoutCommand::Home { .. },
             ) => FORMAT_WITH_HOMES,
-            Command::SetWebAddresses(..) | Command::Vm(_, super::VmCommand::Rebooted(_)) => {
-                FORMAT_WITH_ADDRESSES
-            }
+            Command::SetWebAddresses(..) => FORMAT_WITH_ADDRESSES,
             Command::DefineVm(define) if define.options.nics.iter().any(|nic| !nic.filter.ips.is_empty()) => {
                 FORMAT_WITH_ADDRESSES
             }
@@ -99,7 +97,7 @@ impl Command {
             Command::Salvage(_, super::SalvageCommand::Damaged(_) | super::SalvageCommand::Finish) => {
                 FORMAT_WITH_DAMAGE
             }
-            Command::Vm(..) => FORMAT_WITH_GUESTS,
+            Command::Vm(_, command) => command.format(),
             Command::DefineVm(define) if !super::is_default(&define.options.labels) => FORMAT_WITH_GUESTS,
             Command::Alerts(super::AlertCommand::Set(_, channel)) if channel.has_options() => {
                 FORMAT_WITH_GUESTS
@@ -121,7 +119,8 @@ impl Command {
                 step: super::TaskStep::Make(command),
                 ..
             }) => command.format().max(FORMAT_WITH_USERS),
-            Command::Access(_) | Command::Alerts(_) | Command::Task(_) => FORMAT_WITH_USERS,
+            Command::Access(command) => command.format(),
+            Command::Alerts(_) | Command::Task(_) => FORMAT_WITH_USERS,
             Command::RecordEvents(events) if events.iter().any(|event| !event.user.is_empty()) => {
                 FORMAT_WITH_USERS
             }

@@ -197,6 +197,13 @@ pub enum AccessCommand {
     Own(Option<Certified>),
 }
 
+impl AccessCommand {
+    /// See [`Command::format`](crate::Command::format).
+    pub(crate) fn format(&self) -> u32 {
+        crate::FORMAT_WITH_USERS
+    }
+}
+
 fn check_new<T>(all: &BTreeMap<String, T>, name: &str, what: &str) -> Result<(), Refused> {
     if !is_name(name) {
         return Err(Refused::Name(name.into()));

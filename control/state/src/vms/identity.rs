@@ -57,6 +57,16 @@ pub enum VmCommand {
     Rebooted(DefinitionDigest),
 }
 
+impl VmCommand {
+    /// See [`Command::format`](crate::Command::format).
+    pub(crate) fn format(&self) -> u32 {
+        match self {
+            VmCommand::Rebooted(_) => crate::FORMAT_WITH_ADDRESSES,
+            _ => crate::FORMAT_WITH_GUESTS,
+        }
+    }
+}
+
 impl State {
     pub(crate) fn apply_vm(&mut self, name: &str, command: &VmCommand) -> Result<Applied, Refused> {
         match command {
