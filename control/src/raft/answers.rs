@@ -97,6 +97,9 @@ impl net::Serve for Core {
             // A cluster that was just founded would otherwise keep the oldest format until the new node has a lease.
             self.raise_format().await;
         }
+        if matches!(call, Call::Append { .. }) {
+            self.appends.fetch_add(1, Ordering::Relaxed);
+        }
         match call {
             Call::Append { format, rpc } => match refuse_format(format) {
                 Some(reply) => reply,

@@ -1,4 +1,7 @@
 //! Carries Raft's own messages over the calls of `net`.
+//!
+//! Entries and snapshots have no deadline, because their time grows with their size, the link and the peer's disk. If a late reply
+//! counted for nothing, they would be sent again for ever. Such a call ends when its connection does, see `connect`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,22 +12,20 @@ use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
+use tokio::task::JoinSet;
 use unibody_state::{FORMAT_OLDEST, NodeId};
 
 use super::elections::{Elections, PAUSE_MAX, is_early};
-use super::net::{Appended, Call, CallError, Peers, Reply};
+use super::net::{Appended, Call, CallError, Peers, Reply, WHILE_CONNECTED};
 use super::store::format_of;
 use super::{Contact, LogId, Snapshot, Types, Vote};
 
-/// The slowest rate at which a snapshot may be sent, in bytes per millisecond. The timeout allows for it.
-const SNAPSHOT_PACE: u64 = 16 << 10;
 /// Pause between two attempts to reach a node.
 const BACKOFF: Duration = Duration::from_millis(200);
 /// How long a snapshot is offered to a node that cannot be reached. Raft would read it anew for each attempt.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(20);
-/// How long a call goes on although Raft has given up on it, so that its connection serves the next one. Otherwise each late
-/// heartbeat would cost a handshake, which makes the next one late too. To Raft this is a delayed message.
-const LATE_MAX: Duration = Duration::from_millis(1500);
+/// How long a heartbeat waits for its reply.
+const HEARTBEAT_MAX: Duration = Duration::from_millis(1500);
 
 /// Raft's network: makes a [`Client`] for each peer.
 pub(super) struct Network(pub(super) Arc<Peers>, pub(super) Elections);
@@ -54,39 +55,30 @@ pub(super) struct Client {
 
 type Rpc<T> = Result<T, RPCError<Types>>;
 
+/// Turns the outcome of a call into Raft's. `expect_reply` picks the reply that belongs to the call.
+fn outcome<T>(reply: Result<Reply, CallError>, expect_reply: impl FnOnce(Reply) -> Option<T>) -> Rpc<T> {
+    match reply {
+        Ok(Reply::Busy(why) | Reply::Unknown(why)) => Err(RPCError::Network(NetworkError::from_string(why))),
+        Ok(reply) => expect_reply(reply)
+            .ok_or_else(|| RPCError::Network(NetworkError::from_string("the reply does not match the call"))),
+        Err(error @ CallError::Unreached(..)) => Err(RPCError::Unreachable(Unreachable::new(&error))),
+        Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
+    }
+}
+
 impl Client {
-    async fn rpc<T>(
-        &self,
-        call: Call,
-        option: RPCOption,
-        expect_reply: impl FnOnce(Reply) -> Option<T>,
-    ) -> Rpc<T> {
-        let (peers, target, limit) = (Arc::clone(&self.peers), self.target, option.hard_ttl());
-        let (elections, began) = (self.elections.clone(), Instant::now());
-        let calling = tokio::spawn(async move {
-            let late = if matches!(call, Call::Vote(_)) {
-                PAUSE_MAX
-            } else {
-                LATE_MAX
-            };
-            let reply = peers.call(target, &call, &[], limit.max(late)).await;
-            if let (Call::Vote(request), Ok(Reply::Vote(response))) = (call, &reply) {
-                elections.answered(request, response, began.elapsed(), limit);
+    /// Sends a heartbeat, and sends it again after each `interval` until one of these calls has ended. So a lost packet does not
+    /// keep the peer waiting, and a late reply still counts.
+    async fn heartbeat(&self, call: Call, interval: Duration) -> Rpc<Result<Reply, CallError>> {
+        let (call, mut calls) = (Arc::new(call), JoinSet::new());
+        loop {
+            let (peers, target, call) = (Arc::clone(&self.peers), self.target, Arc::clone(&call));
+            calls.spawn(async move { peers.call(target, &call, &[], HEARTBEAT_MAX).await });
+            if let Ok(Some(ended)) = tokio::time::timeout(interval, calls.join_next()).await {
+                // The others go on, so that their connections serve later calls.
+                calls.detach_all();
+                return Ok(ended.map_err(|ended| Unreachable::new(&ended))?);
             }
-            reply
-        });
-        let reply = tokio::time::timeout(limit, calling)
-            .await
-            .map_err(|late| NetworkError::new(&late))?;
-        match reply.map_err(|ended| Unreachable::new(&ended))? {
-            Ok(Reply::Busy(why) | Reply::Unknown(why)) => {
-                Err(RPCError::Network(NetworkError::from_string(why)))
-            }
-            Ok(reply) => expect_reply(reply).ok_or_else(|| {
-                RPCError::Network(NetworkError::from_string("the reply does not match the call"))
-            }),
-            Err(error @ CallError::Unreached(..)) => Err(RPCError::Unreachable(Unreachable::new(&error))),
-            Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
         }
     }
 }
@@ -106,7 +98,13 @@ impl RaftNetworkV2<Types> for Client {
             _ => None,
         };
         let format = rpc.entries.iter().map(format_of).max().unwrap_or(FORMAT_OLDEST);
-        let result = self.rpc(Call::Append { format, rpc }, option, expect_reply).await;
+        let is_heartbeat = rpc.entries.is_empty();
+        let call = Call::Append { format, rpc };
+        let reply = match is_heartbeat {
+            true => self.heartbeat(call, option.hard_ttl()).await?,
+            false => self.peers.call(self.target, &call, &[], WHILE_CONNECTED).await,
+        };
+        let result = outcome(reply, expect_reply);
         let conflict = before.filter(|_| matches!(result, Ok(Err(AppendError::Conflict { .. }))));
         if conflict.is_some() && self.conflict == conflict {
             // The peer has lost an entry that it had confirmed. Raft would ask again at once, and forever.
@@ -122,7 +120,21 @@ impl RaftNetworkV2<Types> for Client {
             Reply::Vote(response) if !is_early(&response.vote, &asked) => Some(response),
             _ => None,
         };
-        self.rpc(Call::Vote(rpc), option, expect_reply).await
+        let (peers, target, limit) = (Arc::clone(&self.peers), self.target, option.hard_ttl());
+        let (elections, began) = (self.elections.clone(), Instant::now());
+        // The call outlasts Raft's limit, because a late vote begins the next election.
+        let calling = tokio::spawn(async move {
+            let call = Call::Vote(rpc.clone());
+            let reply = peers.call(target, &call, &[], limit.max(PAUSE_MAX)).await;
+            if let Ok(Reply::Vote(response)) = &reply {
+                elections.answered(rpc, response, began.elapsed(), limit);
+            }
+            reply
+        });
+        let reply = tokio::time::timeout(limit, calling)
+            .await
+            .map_err(|late| NetworkError::new(&late))?;
+        outcome(reply.map_err(|ended| Unreachable::new(&ended))?, expect_reply)
     }
 
     async fn full_snapshot(
@@ -130,7 +142,7 @@ impl RaftNetworkV2<Types> for Client {
         vote: Vote,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let bytes = snapshot.snapshot.len() as u64;
         let call = Call::Snapshot {
@@ -138,13 +150,12 @@ impl RaftNetworkV2<Types> for Client {
             meta: snapshot.meta,
             bytes,
         };
-        let limit = option.hard_ttl() + Duration::from_millis(bytes / SNAPSHOT_PACE);
         let sending = async {
             let begun = Instant::now();
             loop {
                 match self
                     .peers
-                    .call(self.target, &call, &snapshot.snapshot, limit)
+                    .call(self.target, &call, &snapshot.snapshot, WHILE_CONNECTED)
                     .await
                 {
                     Err(CallError::Unreached(..)) if begun.elapsed() < SNAPSHOT_KEPT => {
@@ -278,10 +289,27 @@ mod tests {
     #[tokio::test]
     async fn a_node_is_reached_although_a_handshake_takes_longer_than_a_heartbeat() {
         let client = client_of(Vote::new(0, NodeId(0)), 2 * HEARTBEAT).await;
-        let ask = || client.rpc(Call::Read, RPCOption::new(HEARTBEAT), Some);
-        let answered = async { while !matches!(ask().await, Ok(Reply::Index(7))) {} };
+        let ask = || client.heartbeat(Call::Read, HEARTBEAT);
+        let answered = async { while !matches!(ask().await, Ok(Ok(Reply::Index(7)))) {} };
         tokio::time::timeout(LIMIT, answered)
             .await
             .expect("no call has got its reply");
+    }
+
+    #[tokio::test]
+    async fn the_reply_to_entries_counts_however_late_it_is() {
+        let vote = Vote::new_committed(4, NodeId(1));
+        let mut client = client_of(vote, HEARTBEAT_MAX + HEARTBEAT).await;
+        let append = AppendEntriesRequest {
+            vote,
+            prev_log_id: Some(super::super::log_id(4, NodeId(1), 7)),
+            entries: vec![super::super::Entry {
+                log_id: super::super::log_id(4, NodeId(1), 8),
+                payload: openraft::EntryPayload::Blank,
+            }],
+            leader_commit: None,
+        };
+        let result = client.append_entries(append, RPCOption::new(HEARTBEAT)).await;
+        assert!(matches!(result, Ok(Err(AppendError::Conflict { .. }))));
     }
 }

@@ -102,16 +102,23 @@ impl Cluster {
     /// Waits until this node is a member of the cluster and its own state shows that.
     ///
     /// # Errors
-    /// When the node was refused or removed, or is not a member when `limit` has passed.
+    /// When the node was refused or removed, or no leader has reached it for `limit`. The state itself may take any time to arrive.
     pub fn wait_member(&self, limit: Duration) -> Result<(), ClusterError> {
         self.block_on(async {
             let mut views = self.core.views.clone();
             let mut refused = self.core.refused.subscribe();
             let member = views.wait_for(|view| view.state.nodes.contains_key(&self.core.identity.node));
+            let appends = || self.core.appends.load(std::sync::atomic::Ordering::Relaxed);
+            let is_unreached = async {
+                let mut before = None;
+                while before.replace(appends()) != before {
+                    tokio::time::sleep(limit).await;
+                }
+            };
             let outcome = tokio::select! {
                 _ = member => return Ok(()),
                 refused = refused.wait_for(Option::is_some) => refused.ok().and_then(|error| error.clone()),
-                () = tokio::time::sleep(limit) => None,
+                () = is_unreached => None,
             };
             Err(match outcome.as_deref() {
                 Some(ClusterError::Refused(refused)) => ClusterError::Refused(refused.clone()),

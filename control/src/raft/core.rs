@@ -36,6 +36,7 @@ use super::net::Peers;
 use super::options::{Options, Timing};
 use super::overload::Overload;
 use super::processes::Process;
+use super::renewal::Unleased;
 use super::store::{FILE, Identity, LogStore, MachineStore, Store, Trouble};
 use super::view::Status;
 use super::{Contact, Raft, restored};
@@ -58,6 +59,7 @@ pub(super) struct Core {
     pub(super) options: Options,
     pub(super) views: watch::Receiver<Arc<View>>,
     pub(super) leases: Mutex<Leases>,
+    pub(super) unleased: watch::Sender<Option<Unleased>>,
     pub(super) links: Mutex<Links>,
     pub(super) overload: Overload,
     /// Whether this node leaves the lead to others because of its links, or because it resigns.
@@ -82,6 +84,8 @@ pub(super) struct Core {
     pub(super) inbound: Arc<AtomicUsize>,
     pub(super) introductions: Semaphore,
     pub(super) handshakes: Counts,
+    /// The number of appends and heartbeats that leaders have sent to this process.
+    pub(super) appends: AtomicU64,
     pub(super) answered: AtomicU64,
     pub(super) unknown: AtomicU64,
     pub(super) recorder: Recorder,
@@ -150,6 +154,7 @@ impl Core {
             options,
             views,
             leases: Mutex::default(),
+            unleased: watch::Sender::default(),
             formats: Mutex::default(),
             dead_nodes: Mutex::default(),
             refused: watch::Sender::new(None),
@@ -162,6 +167,7 @@ impl Core {
             inbound: Arc::default(),
             introductions: Semaphore::new(INTRODUCTIONS_MAX),
             handshakes: Counts::default(),
+            appends: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
             recorder: Recorder::default(),
@@ -309,6 +315,7 @@ impl Core {
             self.store.unsaved(),
             short,
             self.store.slow_writes.notice(&self.options.dir, Instant::now()),
+            self.unleased_notice(),
             edited,
             self.unsaved_keys.borrow().clone(),
             self.peers.distrust(),
@@ -353,7 +360,6 @@ fn config(timing: &Timing) -> Result<Config, ClusterError> {
         heartbeat_interval: ms(timing.heartbeat),
         election_timeout_min: ms(timing.election.0),
         election_timeout_max: ms(timing.election.1),
-        install_snapshot_timeout: 60_000,
         max_payload_entries: 256,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every),
         max_in_snapshot_log_to_keep: timing.keep_entries,

@@ -4,15 +4,17 @@
 //! frame. So a frame is accepted only if the authenticated peer sent it on this connection, in this order.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
 use unibody_dataplane::wire::handshake::SessionKey;
 
 /// Longest frame, bytes.
 pub(super) const FRAME_MAX: usize = 32 << 20;
 const MAC: usize = 32;
-/// Limit on memory that is allocated before the bytes for it have arrived.
-const STEP: usize = 1 << 20;
+/// A frame is read in steps of so many bytes. That limits the memory that is allocated before its bytes have arrived.
+const STEP: usize = 64 << 10;
 
 /// Which end of the connection this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +77,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
 
     /// Receives the next frame. After an error or a cancelled call the connection must not be used again.
     pub(super) async fn receive(&mut self) -> io::Result<Vec<u8>> {
+        self.receive_within(Duration::MAX).await
+    }
+
+    /// The same, with a limit on the time of each step. A long frame may take any time while its bytes keep coming.
+    pub(super) async fn receive_within(&mut self, limit: Duration) -> io::Result<Vec<u8>> {
         let mut head = [0; 4 + MAC];
-        self.stream.read_exact(&mut head).await?;
+        timeout(limit, self.stream.read_exact(&mut head)).await??;
         let [a, b, c, d, hash @ ..] = head;
         let len = u32::from_le_bytes([a, b, c, d]) as usize;
         if len > FRAME_MAX {
@@ -86,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
         while bytes.len() < len {
             let received = bytes.len();
             bytes.resize(len.min(received + STEP), 0);
-            self.stream.read_exact(&mut bytes[received..]).await?;
+            timeout(limit, self.stream.read_exact(&mut bytes[received..])).await??;
         }
         let from = match self.end {
             End::Dialer => End::Listener,

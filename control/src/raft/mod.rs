@@ -11,7 +11,7 @@
 //!   authenticated; `client`: Raft's use of them; `names`: addresses
 //! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that; `overload` and `connect`
 //!   tell a lack of processor time from a bad link
-//! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state
+//! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state; `renewal`: how it gets one
 //! * `recorder`: proposes this node's events in batches, from `event_queue`
 //!
 //! Invariants:
@@ -52,6 +52,7 @@ mod probe;
 mod processes;
 pub(crate) mod proposals;
 mod recorder;
+mod renewal;
 mod restored;
 mod slow_writes;
 mod store;

@@ -4,7 +4,7 @@
 //! * A connection carries frames only while the keyrings of both ends admit each other, and only to the
 //!   node for which it was opened.
 //! * A call that failed after anything was sent may have taken effect ([`CallError::Lost`]); its connection is dropped.
-//! * Everything has a limit: frames, connections in each direction, idle connections, time.
+//! * Everything has a limit: frames, connections in each direction, idle connections, the time without progress.
 //!
 //! Not here: the listening socket. The node has one for all purposes, and passes on the connections for Raft.
 
@@ -40,7 +40,9 @@ const LINKS_MAX: usize = 32;
 /// How many idle connections to a peer are kept, and for how long.
 const IDLE_MAX: usize = 4;
 const IDLE_TIME: Duration = Duration::from_secs(20);
-/// How long a connection stays open between two calls of the peer.
+/// The limit of a call that waits for as long as its connection lives.
+pub(super) const WHILE_CONNECTED: Duration = Duration::MAX;
+/// How long a connection stays open while the peer sends nothing.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(60);
 /// How long the status says that a handshake has failed for its proofs.
 const DISTRUST_SHOWN: Duration = Duration::from_secs(20);
@@ -431,7 +433,7 @@ impl Peers {
             return Err(unreached("too many calls at once".into()));
         }
         let _connection = ConnectionCount(links);
-        let deadline = tokio::time::Instant::now() + limit;
+        let began = Instant::now();
         let idle = self.with(to, |entry| {
             entry
                 .idle
@@ -441,13 +443,14 @@ impl Peers {
         let (proof, mut link) = match idle {
             Some((_, proof, link)) => (proof, link),
             None => {
-                let dialed = tokio::time::timeout_at(deadline, self.reach(to)).await;
+                let dialed = tokio::time::timeout(limit, self.reach(to)).await;
                 dialed
                     .map_err(|_| unreached("the connection was not made in time".into()))?
                     .map_err(unreached)?
             }
         };
-        let reply = tokio::time::timeout_at(deadline, exchange(&mut link, call, tail)).await;
+        let left = limit.saturating_sub(began.elapsed());
+        let reply = tokio::time::timeout(left, exchange(&mut link, call, tail)).await;
         let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match reply {
             Ok(_) if !self.is_open(to, self.me.node) => Err(CallError::Lost(
@@ -594,8 +597,9 @@ pub(super) async fn serve(
             .ok_or(io::ErrorKind::PermissionDenied)
     };
     loop {
-        let Ok(message) = tokio::time::timeout(QUIET_MAX, link.receive()).await else {
-            return Ok(());
+        let message = match link.receive_within(QUIET_MAX).await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Ok(()),
+            message => message,
         };
         check()?;
         let call: Call = serde_json::from_slice(&message?)?;
@@ -608,7 +612,7 @@ pub(super) async fn serve(
                 ));
             }
             while (tail.len() as u64) < *bytes {
-                let piece = tokio::time::timeout(QUIET_MAX, link.receive()).await??;
+                let piece = link.receive_within(QUIET_MAX).await?;
                 if piece.is_empty() || tail.len() + piece.len() > *bytes as usize {
                     return Err(io::ErrorKind::InvalidData.into());
                 }

@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::rt::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
-use unibody_dataplane::boot_time::BootTime;
 use unibody_state::{Applied, COMMAND_MAX, Command, NodeId, Refused};
 
 use super::core::{Core, PAUSE};
 use super::error::ProposeError;
-use super::lease::{LEASE, Lease, Leases};
+use super::lease::{LEASE, Leases};
 use super::machine::{Receipt, Request, RequestId};
 use super::net::{Call, CallError, Reply};
 use crate::state_store::View;
@@ -26,6 +25,9 @@ pub(super) const CATCHING_UP: &str = "the disks of this node may have newer reco
 
 /// The refusal of a vote or a lease to a node with bad links.
 pub(super) const SHUNNED: &str = "the links of the node are bad: see `unibody status`";
+
+/// A proposal gets one more second for so many bytes. They travel to the leader, and from there to each follower.
+const BYTES_PER_SECOND: usize = 64 << 10;
 
 /// The outcome of a proposal at the leader.
 pub(super) enum Written {
@@ -61,7 +63,8 @@ impl Core {
         if bytes > COMMAND_MAX {
             return Err(ProposeError::TooLong(bytes));
         }
-        let answer = self.propose_with_retries(request).await;
+        let limit = self.options.timing.propose + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64);
+        let answer = self.propose_with_retries(request, limit).await;
         let counter = match &answer {
             Err(ProposeError::Unknown(_)) => &self.unknown,
             _ => &self.answered,
@@ -70,8 +73,12 @@ impl Core {
         answer
     }
 
-    pub(super) async fn propose_with_retries(&self, request: Request) -> Result<Applied, ProposeError> {
-        let deadline = Instant::now() + self.options.timing.propose;
+    pub(super) async fn propose_with_retries(
+        &self,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Applied, ProposeError> {
+        let deadline = Instant::now() + limit;
         let (mut may_be_applied, mut why) = (false, String::from("there is no leader"));
         let mut hint = None;
         let mut round = 0;
@@ -105,7 +112,7 @@ impl Core {
             match written {
                 Written::Receipt(_, Receipt::Expired) => return Err(ProposeError::Forgotten),
                 Written::Receipt(index, receipt) => {
-                    let view = self.wait_applied(index).await?;
+                    let view = self.wait_applied_within(index, limit).await?;
                     return Ok(receipt.expand(&request.command, &view.state)?);
                 }
                 // Follow this hint only in every second round: the node that it names may no longer lead.
@@ -194,9 +201,17 @@ impl Core {
 
     /// Waits until this node has applied the log up to `index`, and returns its state.
     pub(super) async fn wait_applied(&self, index: u64) -> Result<Arc<View>, ProposeError> {
+        self.wait_applied_within(index, self.options.timing.propose).await
+    }
+
+    pub(super) async fn wait_applied_within(
+        &self,
+        index: u64,
+        limit: Duration,
+    ) -> Result<Arc<View>, ProposeError> {
         let mut views = self.views.clone();
         let is_applied = views.wait_for(|view| view.applied >= index);
-        match tokio::time::timeout(self.options.timing.propose, is_applied).await {
+        match tokio::time::timeout(limit, is_applied).await {
             Ok(Ok(view)) => Ok(view.clone()),
             _ => Err(ProposeError::Unknown(
                 "the change was committed, but this node has not applied it in time".into(),
@@ -287,33 +302,6 @@ impl Core {
         self.wait_applied(index).await
     }
 
-    pub(super) async fn renew_lease(&self) -> Result<Lease, ProposeError> {
-        let asked_at = BootTime::now();
-        let incarnation = self.me.incarnation;
-        let lease = Call::Lease {
-            incarnation,
-            knows: self.options.knows,
-            short: self.store.is_short(),
-        };
-        let index = match self.leader() {
-            None => Err(ProposeError::Unavailable("there is no leader".into())),
-            Some(leader) if leader == self.identity.node => {
-                self.grant_lease(self.identity.node, incarnation).await
-            }
-            Some(leader) => match self.peers.call(leader, &lease, &[], LEASE / 3).await {
-                Ok(Reply::Index(index)) => Ok(index),
-                Ok(Reply::Busy(why) | Reply::Unknown(why)) => Err(ProposeError::Unavailable(why)),
-                Ok(_) => Err(ProposeError::Unavailable("the leader has changed".into())),
-                Err(error) => Err(ProposeError::Unavailable(error.to_string())),
-            },
-        }?;
-        // The lease is valid only once this node knows everything that was taken from it before the lease was granted.
-        self.wait_applied(index).await?;
-        Ok(Lease {
-            until: asked_at + LEASE,
-        })
-    }
-
     /// On the leader: records whether a node lacks disk space.
     pub(super) fn record_space(&self, node: NodeId, short: bool) {
         // Each entry is changed as a whole, so a panic leaves the map usable.
@@ -399,7 +387,7 @@ impl Core {
     }
 
     pub(super) async fn propose_after_lease(
-        &self,
+        self: &Arc<Self>,
         node: NodeId,
         command: &Command,
     ) -> Result<Applied, ProposeError> {
@@ -413,26 +401,28 @@ impl Core {
             term: Some(term),
             command: command.clone(),
         };
-        let written = tokio::time::timeout(self.options.timing.propose, self.propose_here(request)).await;
-        match written.unwrap_or_else(|_| Written::Unknown("the change was not committed in time".into())) {
-            Written::Receipt(_, Receipt::Expired) => {
-                self.leases().unbar(node);
-                Err(ProposeError::NotLeader)
+        // The task outlasts the caller's wait, so that a late commit lets the node have leases again.
+        let core = Arc::clone(self);
+        let writing = tokio::spawn(async move {
+            let written = core.propose_here(request).await;
+            // After a commit the node gets a lease only once it knows the change. If the outcome is unknown, it gets none in this term.
+            if !matches!(written, Written::Unknown(_)) && core.term() == Some(term) {
+                core.leases().unbar(node);
             }
+            written
+        });
+        let Ok(Ok(written)) = tokio::time::timeout(self.options.timing.propose, writing).await else {
+            return Err(ProposeError::Unknown(
+                "the change was not committed in time".into(),
+            ));
+        };
+        match written {
+            Written::Receipt(_, Receipt::Expired) | Written::NotLeader(_) => Err(ProposeError::NotLeader),
             Written::Receipt(index, receipt) => {
-                // The change is committed, so it is safe to allow leases again: the node gets them only once it knows
-                // the change.
-                self.leases().unbar(node);
                 let view = self.wait_applied(index).await?;
                 Ok(receipt.expand(command, &view.state)?)
             }
-            // Nothing was proposed.
-            Written::Busy(why) => {
-                self.leases().unbar(node);
-                Err(ProposeError::Unavailable(why))
-            }
-            Written::NotLeader(_) => Err(ProposeError::NotLeader),
-            // Do not allow leases again: the node gets none for as long as this one leads in this term.
+            Written::Busy(why) => Err(ProposeError::Unavailable(why)),
             Written::Unknown(why) => Err(ProposeError::Unknown(why)),
         }
     }

@@ -18,6 +18,7 @@ mod restored;
 mod room;
 mod security;
 mod sick;
+mod slow_links;
 mod tasks;
 mod upgrade;
 mod upkeep;

@@ -62,7 +62,9 @@ impl Recorded {
                 }
                 Some(NodeHealth::Down | NodeHealth::Out) if self.lost.insert(name.clone()) => {
                     let planned = if node.maintenance { " (in maintenance)" } else { "" };
-                    let text = format!("node {name}{planned} does not answer, and its lease has expired");
+                    let text = format!(
+                        "node {name}{planned} does not answer or renew its lease, and that has expired"
+                    );
                     found.push((EventKind::NodeLost, name.clone(), text));
                 }
                 _ => {}

@@ -42,6 +42,8 @@ use crate::state_store::{Follower, View};
 const TICK: Duration = Duration::from_millis(200);
 /// After so long without an answer, a node counts as suspect.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+/// A node that answers counts as silent once it has been without a lease for so long, while the leader grants leases.
+const UNLEASED_MAX: Duration = Duration::from_secs(10);
 /// Pause after a proposal. It keeps an action that the state refuses again and again from filling the log.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two checks of the balance of disks.
@@ -100,6 +102,8 @@ fn run(cluster: &Weak<Cluster>, out_after: Duration, reports: &Reports) {
 struct Memory {
     /// Since when a node has not answered.
     silent_since: BTreeMap<NodeId, Instant>,
+    /// Since when a node has answered without having a lease.
+    unleased_since: BTreeMap<NodeId, Instant>,
     /// When each node joined. `None` for those that were there at the first round.
     joined: BTreeMap<NodeId, Option<Instant>>,
     /// Since when a disk has been out of service although its node answers.
@@ -137,6 +141,17 @@ impl Memory {
     fn without_lease(&self, node: NodeId, lease_age: Duration, now: Instant) -> Duration {
         let as_member = self.joined[&node].map_or(Duration::MAX, |at| now.duration_since(at));
         lease_age.min(as_member).saturating_sub(LEASE_MARGIN)
+    }
+
+    /// Whether a node has had no lease for too long, although it `could_get_one` all the time. It can serve nothing, so others have
+    /// to take over. From then on only a lease brings it back.
+    fn is_unleased(&mut self, node: NodeId, lacks_lease: bool, could_get_one: bool, now: Instant) -> bool {
+        let since = *self.unleased_since.entry(node).or_insert(now);
+        let is_unleased = lacks_lease && now.duration_since(since) >= UNLEASED_MAX;
+        if !(is_unleased || lacks_lease && could_get_one) {
+            self.unleased_since.remove(&node);
+        }
+        is_unleased
     }
 
     /// Combines the health of the nodes and their reports with what the leader remembers.
@@ -237,7 +252,7 @@ impl Memory {
         let commands = self.moves.plan(&view.state, &observed, now);
         if let Some(Command::DiskSlow { disk }) = commands.last() {
             tracing::warn!(
-                "disk {disk} is many times slower than the other disks, so its copies move to them"
+                "disk {disk} is failing, or many times slower than the other disks, so its copies move to them"
             );
         }
         self.idle = commands.is_empty().then_some((view.applied, observed));
@@ -259,15 +274,19 @@ fn run_round(
     let me = cluster.identity().node;
     let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
     memory.note_members(state.nodes.keys().copied(), now);
+    // A leader that gets no lease itself has no majority, which is no fault of the others.
+    let grants_leases = cluster.lease_age(me).is_ok_and(|age| age < SUSPECT_AFTER);
     for &node in state.nodes.keys() {
         let heard = cluster.last_answer(node).filter(|_| !cluster.shuns(node));
-        if node == me || heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER) {
+        let answers = heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER);
+        let age = memory.without_lease(node, cluster.lease_age(node).unwrap_or_default(), now);
+        let is_unleased = memory.is_unleased(node, age >= LEASE, grants_leases && answers, now);
+        if node == me || answers && !is_unleased {
             memory.silent_since.remove(&node);
             health.insert(node, NodeHealth::Up);
             continue;
         }
         let since = *memory.silent_since.entry(node).or_insert(now);
-        let age = memory.without_lease(node, cluster.lease_age(node).unwrap_or_default(), now);
         waited.insert(node, age.as_secs());
         let judged = match age >= LEASE {
             false => NodeHealth::Suspect,
@@ -452,6 +471,19 @@ mod tests {
             [(false, false), (true, false), (false, true)],
             "an older node does not say"
         );
+    }
+
+    #[test]
+    fn a_node_that_answers_is_given_up_only_if_it_could_have_had_a_lease_all_the_time() {
+        let (mut memory, start) = (Memory::default(), Instant::now());
+        let mut is_unleased = |seconds, lacks_lease, could_get_one| {
+            let now = start + Duration::from_secs(seconds);
+            memory.is_unleased(NodeId(2), lacks_lease, could_get_one, now)
+        };
+        assert!(!is_unleased(0, true, true) && !is_unleased(9, true, false));
+        assert!(!is_unleased(60, true, true) && !is_unleased(69, true, true));
+        assert!(is_unleased(70, true, true) && is_unleased(71, true, false));
+        assert!(!is_unleased(72, false, true) && !is_unleased(80, true, true));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 mod addresses;
 mod failing;
 mod joining;
+mod lagging;
 mod removal;
 mod restored;
 mod upgrade;
@@ -70,6 +71,10 @@ impl Cuts {
 struct Faults {
     /// Delay of each write of its log, milliseconds.
     slow: AtomicU64,
+    /// The number of its writes.
+    writes: AtomicU64,
+    /// No write ends.
+    hangs: AtomicBool,
     /// Each write of its log fails.
     full: AtomicBool,
     /// Each write of a snapshot fails.
@@ -93,6 +98,10 @@ impl Member {
             timing: TIMING,
             pace: Some(Arc::new(move |part| {
                 std::thread::sleep(Duration::from_millis(disk.slow.load(Ordering::Relaxed)));
+                disk.writes.fetch_add(1, Ordering::Relaxed);
+                while disk.hangs.load(Ordering::Relaxed) {
+                    std::thread::sleep(Duration::from_millis(10));
+                }
                 let fails = part == Part::Snapshot && disk.snapshots_fail.load(Ordering::Relaxed);
                 match fails || disk.full.load(Ordering::Relaxed) {
                     true => Err(std::io::ErrorKind::StorageFull.into()),
