@@ -125,6 +125,19 @@ impl Region {
         size > self.size
     }
 
+    /// Whether any request is in flight.
+    pub(crate) fn has_requests(&self) -> bool {
+        let has_requests = |index, size: u16| {
+            let is_taken = |at: usize, head: u16| {
+                self.u8_at(at + QUEUE_HEADER + ENTRY * usize::from(head))
+                    .load(Ordering::Relaxed)
+                    != 0
+            };
+            (self.queue_at(index, size)).is_some_and(|at| (0..size).any(|head| is_taken(at, head)))
+        };
+        (0..self.queues).any(|index| has_requests(index, self.size) || has_requests(index, QUEUE_SIZE_MAX))
+    }
+
     /// The guest does not flush.
     pub(crate) fn write_through(&self) -> bool {
         self.u8_at(self.trailer() + 32).load(Ordering::Acquire) != 0

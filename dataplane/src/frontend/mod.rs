@@ -29,7 +29,7 @@ mod slots;
 pub(crate) mod tests;
 mod traffic;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use device::{Handle, Return, SavedExport};
@@ -144,6 +144,20 @@ pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
+/// What keeps a request from being served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lack {
+    /// No disk with a copy has room for it.
+    Room,
+    /// No copy can be reached.
+    Copies,
+}
+
+impl Lack {
+    /// Both.
+    pub const ALL: [Lack; 2] = [Lack::Room, Lack::Copies];
+}
+
 /// State that a device's session and queues share.
 #[derive(Debug)]
 pub struct Shared {
@@ -157,6 +171,12 @@ pub struct Shared {
     is_held: AtomicBool,
     /// See [`Handle::set_moving`].
     is_moving: AtomicBool,
+    /// See [`Shared::set_has_guest`].
+    has_guest: AtomicBool,
+    /// The connection is about to be closed, so nobody waits for its requests.
+    is_abandoned: AtomicBool,
+    /// See [`Shared::waiting`].
+    waiting: [AtomicU32; 2],
     /// See [`Handle::disturbances`].
     disturbances: AtomicU64,
     negotiated: Mutex<Negotiated>,
@@ -174,6 +194,9 @@ impl Shared {
             write_through: AtomicBool::new(true),
             is_held: AtomicBool::new(false),
             is_moving: AtomicBool::new(false),
+            has_guest: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
+            waiting: Default::default(),
             disturbances: AtomicU64::new(0),
             negotiated: Mutex::default(),
             counters: Counters::default(),
@@ -221,7 +244,29 @@ impl Shared {
 
     /// Whether the guest goes on after its queues have stopped, so that its requests must not fail any sooner.
     pub(crate) fn is_only_pausing(&self) -> bool {
-        self.is_held() || self.is_moving.load(Ordering::Relaxed)
+        self.is_held() || self.is_moving()
+    }
+
+    pub(crate) fn is_moving(&self) -> bool {
+        self.is_moving.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Tells whether a guest uses the device. Its requests then wait for what they lack, whatever its front end is.
+    pub fn set_has_guest(&self, has_guest: bool) {
+        self.has_guest.store(has_guest, Ordering::Relaxed);
+    }
+
+    /// The number of requests that were put aside for this lack.
+    pub fn waiting(&self, lack: Lack) -> u32 {
+        self.waiting[lack as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_waiting(&self, lack: Lack, more: i32) {
+        self.waiting[lack as usize].fetch_add(more.cast_unsigned(), Ordering::Relaxed);
     }
 
     pub(crate) fn set_write_back(&self, on: bool) {

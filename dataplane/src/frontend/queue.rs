@@ -516,6 +516,17 @@ impl Queue {
         self.broken
     }
 
+    /// Whether its requests wait for room or copies instead of failing, as those of a guest do. Only VMMs keep a log.
+    #[inline]
+    pub fn is_patient(&self) -> bool {
+        self.has_log() || self.shared.has_guest.load(Ordering::Relaxed)
+    }
+
+    /// Whether requests that are not completed when the queue stops are taken again at its next start.
+    pub fn has_log(&self) -> bool {
+        self.log.is_some()
+    }
+
     /// Whether requests of an earlier connection are being resumed.
     pub fn resumed(&self) -> Resumed {
         self.log.as_ref().map_or(Resumed::Fresh, Log::resumed)

@@ -69,6 +69,8 @@ impl Mirror {
         let (result, released) = (op.result, op.held == 0);
         match result {
             Some(OpError::Io) => self.counts.io += 1,
+            // The guest of a patient driver sees neither of the next two.
+            _ if self.timeouts.is_patient => {}
             Some(OpError::NoSpace) => self.counts.no_space += 1,
             Some(OpError::TimedOut) => self.counts.timeout += 1,
             _ => {}

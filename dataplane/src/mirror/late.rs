@@ -4,9 +4,12 @@ use crate::ids::Version;
 
 use super::chunk::ReplicaFault;
 use super::disk::FLUSH_SILENCES;
-use super::piece::{PieceKind, Stage};
+use super::piece::{Op, PieceKind, Stage};
 use super::requests::{Purpose, Step};
 use super::{Effect, Mirror, OpError, OpKind};
+
+/// A patient driver gets an operation back that has lacked room or replicas for so long.
+const STALLED_MS: u64 = 2_000;
 
 impl Mirror {
     /// Whether a request that began at `since` has used up the current operation timeout, including resubmissions
@@ -30,6 +33,39 @@ impl Mirror {
             if waited > timeout {
                 self.cancel(id, OpError::TimedOut, out);
             }
+        }
+        if self.timeouts.is_patient {
+            self.give_back_stalled(out);
+        }
+    }
+
+    /// Ends the operations with a piece that is not sent for lack of room or replicas.
+    fn give_back_stalled(&mut self, out: &mut Vec<Effect>) {
+        let is_stalled = self.now < self.timeouts.stalled_until;
+        let is_old = |op: &Op, now: u64| op.waits() && (is_stalled || now >= op.progress + STALLED_MS);
+        if !self.ops.iter().any(|op| is_old(op, self.now)) {
+            return;
+        }
+        for p in 0..self.pieces.len() {
+            if !self.pieces.is_used(p) {
+                continue;
+            }
+            let piece = &self.pieces[p];
+            if piece.stage != Stage::Waiting || !is_old(&self.ops[piece.op as usize], self.now) {
+                continue;
+            }
+            let error = if !self.chunks[piece.chunk as usize].ready {
+                OpError::TimedOut
+            } else if self.crowded.contains(&piece.place())
+                && self.waits_for_room()
+                && piece.kind != PieceKind::Read
+            {
+                OpError::NoSpace
+            } else {
+                continue;
+            };
+            self.timeouts.stalled_until = self.now + STALLED_MS;
+            self.cancel(piece.op, error, out);
         }
     }
 

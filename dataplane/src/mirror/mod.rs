@@ -427,6 +427,13 @@ impl Mirror {
         self.timeouts.short = short_timeouts;
     }
 
+    /// Tells whether the driver repeats the operations that end with [`OpError::NoSpace`] or [`OpError::TimedOut`] until they
+    /// succeed. Those that lack room or replicas then end early, so that they do not hold the driver's memory.
+    #[inline]
+    pub fn set_patient(&mut self, is_patient: bool) {
+        self.timeouts.is_patient = is_patient;
+    }
+
     /// Makes the attach wait only a tenth as long for missing replicas.
     pub fn hurry(&mut self) {
         self.limits.attach_wait_ms /= 10;

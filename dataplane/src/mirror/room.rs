@@ -1,7 +1,8 @@
 //! Writes that find no room on any replica wait while snapshots are being freed, or may be.
 //!
 //! A snapshot turns overwrites into allocations, so a guest can fill a disk without growing. Its writes wait here and not
-//! at the disk, where they would hold the extents that have to be merged. They fail when their timeout ends.
+//! at the disk, where they would hold the extents that have to be merged. They end with their timeout, or sooner for a
+//! driver that repeats them (`late`).
 
 use super::Mirror;
 

@@ -9,6 +9,10 @@ const SHORT_MS: u64 = 10_000;
 pub(super) struct Timeouts {
     /// The driver is waiting for all operations to end.
     pub(super) short: bool,
+    /// See [`Mirror::set_patient`](super::Mirror::set_patient).
+    pub(super) is_patient: bool,
+    /// Until this time, operations that cannot go on are given back at once, because others have been.
+    pub(super) stalled_until: u64,
     /// The end of the last process pause. Earlier waiting time does not count.
     pub(super) awake: u64,
 }

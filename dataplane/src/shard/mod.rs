@@ -353,6 +353,7 @@ impl Shard {
         self.sample_disk_activity();
         self.tick_gates();
         self.tick_volumes();
+        self.attempt_waiting();
         self.submit_late_reads();
         self.pace();
         if self.clock.take_connect() {

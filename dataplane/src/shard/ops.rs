@@ -21,7 +21,7 @@ pub(super) use names::{Holder, Names};
 use super::Shard;
 use crate::buffers::{Lent, REQUEST_MAX};
 use crate::checksum;
-use crate::frontend::{Completion, Kind, Request};
+use crate::frontend::{Completion, Kind, Lack, Request};
 use crate::ids::{BLOCK, VolumeIndex};
 use crate::memory::Payload;
 use crate::mirror::{OpError, OpId, OpKind};
@@ -66,6 +66,10 @@ struct Op {
     /// The window is a flush that makes a write-through write durable.
     flushing: bool,
     failed: bool,
+    /// It has failed for something that a guest waits for.
+    lacks: Option<Lack>,
+    /// The request has waited for that before.
+    lacked: Option<Lack>,
     /// When the window was first given to the mirror, or had to wait for buffers.
     since: Option<u64>,
     /// Since when the request may have been in its queue, microseconds.
@@ -108,6 +112,8 @@ impl Ops {
             unmap: false,
             flushing: false,
             failed: false,
+            lacks: None,
+            lacked: None,
             since: None,
             begun_us: 0,
             window_us: 0,
@@ -153,6 +159,28 @@ impl Shard {
     /// Starts a guest request. The caller has checked that a slot is free.
     pub(super) fn begin(&mut self, queue: u32, volume: VolumeIndex, request: Request) {
         self.stats.requests += 1;
+        let id = self.open(queue, volume, request);
+        self.next_window(id);
+    }
+
+    /// The same for a request that has waited since `begun_us`.
+    pub(super) fn begin_again(
+        &mut self,
+        queue: u32,
+        volume: VolumeIndex,
+        request: Request,
+        begun_us: u64,
+        lack: Lack,
+    ) {
+        let id = self.open(queue, volume, request);
+        let op = &mut self.ops.slots[id as usize];
+        (op.begun_us, op.lacked) = (begun_us, Some(lack));
+        self.next_window(id);
+    }
+
+    /// Gives a request an operation.
+    #[inline(always)]
+    fn open(&mut self, queue: u32, volume: VolumeIndex, request: Request) -> u32 {
         self.wake(volume);
         if let Some(volume) = self.volumes.get_mut(volume) {
             volume.names.begin();
@@ -172,12 +200,13 @@ impl Shard {
         op.begun_us = self.clock.polled_us();
         op.window_us = op.begun_us;
         (op.flushing, op.failed, op.since) = (false, false, None);
+        (op.lacks, op.lacked) = (None, None);
         (op.at, op.len) = (request.sector * crate::frontend::SECTOR, 0);
         op.left = match request.kind {
             Kind::In | Kind::Out => u64::from(request.len),
             _ => 0,
         };
-        self.next_window(id);
+        id
     }
 
     /// Begins the next window, or ends the operation if there is none.
@@ -274,7 +303,14 @@ impl Shard {
             op.left += u64::from(op.len);
             op.len = 0;
         } else {
-            op.failed |= result.is_err();
+            if let Err(error) = result {
+                op.failed = true;
+                op.lacks = match error {
+                    OpError::NoSpace => Some(Lack::Room),
+                    OpError::TimedOut | OpError::Late => Some(Lack::Copies),
+                    OpError::Io | OpError::Gone | OpError::Invalid => None,
+                };
+            }
             op.since = None;
             // A failed window does not count as progress. Otherwise stuck windows would time out one after the other.
             if result.is_ok()
@@ -345,12 +381,23 @@ impl Shard {
     }
 
     fn end(&mut self, id: u32) {
-        self.answer(id);
+        let op = &self.ops.slots[id as usize];
+        match op.lacks {
+            Some(lack) if self.queues.put_aside(op.queue, op.request, op.begun_us, lack) => {
+                if let Some(lacked) = op.lacked {
+                    self.queues.attempted(op.queue, lacked, false);
+                }
+            }
+            _ => self.answer(id),
+        }
         self.free(id);
     }
 
     fn answer(&mut self, id: u32) {
         let op = &self.ops.slots[id as usize];
+        if let Some(lacked) = op.lacked {
+            self.queues.attempted(op.queue, lacked, true);
+        }
         let completion = if op.failed {
             self.stats.errors += 1;
             Completion::IoErr

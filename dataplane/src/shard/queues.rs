@@ -4,6 +4,8 @@
 //! [`QUEUE_SPIN_MS`] without a request, a queue re-enables kicks and is not polled until the next one. A thousand idle
 //! devices therefore add no cost to a turn.
 
+mod waiting;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use crate::messages::QueueKey;
 use crate::reactor::{Event, Kind, Ring, Tag};
 
 use super::Shard;
+use waiting::Waiting;
 
 /// How long a queue is still polled after its last request while other queues keep the reactor busy, milliseconds.
 const QUEUE_SPIN_MS: u64 = 5;
@@ -52,6 +55,7 @@ struct Slot {
     stopping: Option<Return>,
     /// The queue counts in [`Queues::ending`].
     is_ending: bool,
+    waiting: Waiting,
 }
 
 /// All queues of a reactor.
@@ -71,6 +75,8 @@ pub(super) struct Queues {
     /// How many of the stopping queues each volume has, apart from those that only pause.
     ending: BTreeMap<VolumeIndex, u32>,
     taken: Vec<Request>,
+    /// The queues that have requests which wait.
+    blocked: Vec<u32>,
 }
 
 impl Queues {
@@ -87,6 +93,7 @@ impl Queues {
             stopping: Vec::new(),
             ending: BTreeMap::new(),
             taken: Vec::with_capacity(TAKE_MAX),
+            blocked: Vec::new(),
         }
     }
 
@@ -161,6 +168,7 @@ impl Queues {
             cancelled: false,
             stopping: None,
             is_ending: false,
+            waiting: Waiting::default(),
         };
         let id = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -185,6 +193,7 @@ impl Queues {
         let polled = slot.queue.resuming() == 0 && std::mem::take(&mut slot.polled);
         slot.stopping = Some(back);
         slot.is_ending = !slot.queue.shared().is_only_pausing();
+        slot.waiting.stop(&slot.queue);
         let (volume, is_ending) = (slot.volume, slot.is_ending);
         if polled {
             self.polled.retain(|&other| other != id);
@@ -245,7 +254,9 @@ impl Queues {
         while at < self.stopping.len() {
             let id = self.stopping[at];
             let slot = self.slot(id);
-            if slot.queue.in_flight() + slot.queue.resuming() > 0 || slot.dirty {
+            if slot.queue.in_flight() + slot.queue.resuming() > slot.waiting.may_stay(&slot.queue)
+                || slot.dirty
+            {
                 at += 1;
                 continue;
             }
@@ -270,6 +281,10 @@ impl Queues {
                 self.unwatched.retain(|&other| other != id);
             }
             let slot = self.slots[id as usize].take().expect("the slot holds a queue");
+            if !slot.waiting.is_empty() {
+                slot.waiting.leave(&slot.queue);
+            }
+            self.blocked.retain(|&other| other != id);
             if slot.polled {
                 self.polled.retain(|&other| other != id);
             }
@@ -351,6 +366,9 @@ impl Shard {
             if chains > 0 || slot.queue.owes() {
                 worked = true;
                 slot.last_work = self.clock.now();
+                if let Some(volume) = self.volumes.get_mut(volume) {
+                    volume.mirror.set_patient(slot.queue.is_patient());
+                }
                 // `poll` may have answered some chains itself, and these must be published too.
                 if !slot.dirty {
                     slot.dirty = true;

@@ -5,6 +5,7 @@ mod cost;
 mod direct;
 mod served;
 mod stalls;
+mod waiting;
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;

@@ -1,10 +1,16 @@
 //! The last free slots of a disk get no new data. Freeing a stripe takes slots before it returns any, and so does the repair or mark of a lost
 //! record. Without a reserve, neither would be possible on a full disk.
+//!
+//! Writes that need a slot only because a snapshot keeps the old one stop earlier, so that other volumes can still grow.
 
 use super::Store;
 use super::ops::Reclaim;
+use super::tables::ABSENT;
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::replica::{Cover, Request};
+
+/// Overwrites of a snapshot's data leave 1/`SPARED_SHARE` of the slots free.
+const SPARED_SHARE: u64 = 20;
 
 /// The numbers of slots that requests have to leave free.
 #[derive(Clone, Copy, Debug)]
@@ -54,9 +60,21 @@ impl Store {
                 cover: Cover::Base,
                 ..
             }) if usize::from(span.count) == BLOCKS_PER_EXTENT && is_coded() => reserve.by_trims,
+            _ if self.windows.free() <= self.slots() / SPARED_SHARE && self.overwrites_snapshot(i) => {
+                return true;
+            }
             _ => reserve.by_data,
         };
         self.windows.free() <= kept
+    }
+
+    /// Whether an operation is a guest's change of an extent that has a record from before a snapshot.
+    fn overwrites_snapshot(&self, i: u32) -> bool {
+        let op = &self.ops[i];
+        let chunk = &self.tables.chunks[op.place as usize];
+        matches!(op.request, Some(Request::Write { .. } | Request::Zero { .. }))
+            && op.epoch > Version(1)
+            && (chunk.slot(op.extent) != ABSENT || chunk.uppers.below(op.extent, op.epoch) != Version::ZERO)
     }
 
     /// Whether an operation is an install in a suspect region. On the last replica, that region serves no request until it is done.

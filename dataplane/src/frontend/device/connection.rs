@@ -44,6 +44,8 @@ struct Next {
     /// The payload's first `u32`, if it arrived with the header. In messages about one queue, this is the queue's
     /// index.
     queue: Option<u32>,
+    /// The front end has closed the connection since.
+    is_last: bool,
 }
 
 /// A front end's socket and its session.
@@ -114,7 +116,9 @@ impl Connection {
             Ok(None) => return false,
             Ok(Some(next)) => {
                 if !lock(&self.session).quiesce_for(next.code, next.queue) {
-                    return false;
+                    // The queue may wait for room for any time, which must not keep the connection of a killed VMM open.
+                    self.over = next.is_last;
+                    return self.over;
                 }
                 self.handle(&next, device)
             }
@@ -216,6 +220,7 @@ fn next(fd: RawFd) -> Result<Option<Next>, Error> {
         header,
         code: number(0),
         queue: (peeked == bytes.len() && payload >= 4).then(|| number(HEADER_BYTES)),
+        is_last: ended,
     }))
 }
 

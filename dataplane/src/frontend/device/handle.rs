@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::Device;
 use super::session::Session;
-use crate::frontend::{DeviceConfig, lock};
+use crate::frontend::{DeviceConfig, Lack, lock};
 
 /// A reference to an export for other threads. It does not keep the export from ending.
 #[derive(Clone)]
@@ -46,6 +46,12 @@ impl Handle {
     /// Whether the front end has started a queue, and not stopped it. A hold does not change this.
     pub fn runs(&self) -> bool {
         self.with(|session| session.is_some_and(|session| session.runs()))
+    }
+
+    /// Whether requests wait for room or copies, also those of a paused guest. They cannot move with their guest.
+    pub fn has_waiting(&self) -> bool {
+        Lack::ALL.into_iter().any(|lack| self.0.shared.waiting(lack) > 0)
+            || self.with(|session| session.is_some_and(|session| session.has_left_requests()))
     }
 
     /// Whether a queue needs the annex of the in-flight log. Older releases refuse such a queue.

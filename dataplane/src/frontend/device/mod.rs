@@ -280,9 +280,11 @@ impl Device {
             if session.runs() {
                 session.disturb();
             }
+            self.shared.is_abandoned.store(true, Ordering::Relaxed);
             if !session.take_back(None) {
                 return false;
             }
+            self.shared.is_abandoned.store(false, Ordering::Relaxed);
             drop(session);
             *lock(&self.back) = BackChannel::default();
             if self.stopping() {

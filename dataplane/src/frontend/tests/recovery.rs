@@ -37,6 +37,13 @@ pub(crate) fn resuming(count: u16) -> (Guest, Queue) {
     (guest, queue)
 }
 
+/// Starts the same queue again and again, with one log.
+pub(crate) fn logged() -> (Guest, impl Fn(&Guest) -> Queue) {
+    let file = shared_memory(region_bytes(1, SIZE), true).unwrap();
+    let start = move |guest: &Guest| guest.queue(0, false, Some(log(&file, 1)));
+    (Guest::new(SIZE, false).unwrap(), start)
+}
+
 /// The driver's side: sixteen one-descriptor slots, each request with an id of its own as its sector.
 struct Driver {
     guest: Guest,

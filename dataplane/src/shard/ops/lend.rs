@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use crate::buffers::{BufferPool, Lent};
-use crate::frontend::Kind;
+use crate::frontend::{Kind, Lack};
 use crate::ids::{BLOCK, VolumeIndex};
 use crate::reactor::Ring;
 
@@ -174,7 +174,8 @@ impl Shard {
         let op = &mut self.ops.slots[id as usize];
         op.since.get_or_insert(self.clock.now());
         if self.has_waited(id) {
-            self.ops.slots[id as usize].failed = true;
+            let op = &mut self.ops.slots[id as usize];
+            (op.failed, op.lacks) = (true, Some(Lack::Copies));
             return self.next_window(id);
         }
         if !self.lending.retrying {

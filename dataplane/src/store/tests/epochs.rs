@@ -167,3 +167,30 @@ fn a_flush_does_not_clear_the_mark_of_a_write_that_ended_after_it_began() {
         digest(&mut rig, 0).first == 2
     });
 }
+
+#[test]
+fn overwrites_of_a_snapshot_leave_the_last_slots_to_new_data() {
+    let (mut rig, _) = Rig::open(formatted(32 << 20, 64 << 10), 1);
+    rig.store.windows.has_reserve = true;
+    assert!(matches!(rig.ask(header(1, 0), Request::Seal), Reply::Sealed(_)));
+    assert_eq!(
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1))),
+        Reply::Done
+    );
+    let (slots, mut version) = (rig.store.slots(), 0);
+    let mut fits = |extent: u64, in_epoch| {
+        version += 1;
+        let mut write = rig.stamped(0, span(chunk(0, 1), extent as u16, 0, 1), version);
+        if let Request::Write { epoch, .. } = &mut write {
+            *epoch = in_epoch;
+        }
+        rig.ask(header(1, 0), write) != Reply::Refused(Status::NoSpace)
+    };
+    let old = slots * 3 / 4;
+    assert!((0..old).all(|extent| fits(extent, Version::ZERO)));
+    let after = Version(old + 1);
+    let overwritten = (0..old).take_while(|&extent| fits(extent, after)).count() as u64;
+    assert_eq!(slots - old - overwritten, slots / 20);
+    assert!(fits(0, after), "it has its slot");
+    assert!(fits(old, after), "the snapshot has nothing there");
+}

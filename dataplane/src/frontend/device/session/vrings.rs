@@ -100,6 +100,11 @@ impl Session {
         log.is_some_and(|log| self.vrings.iter().any(|vring| log.needs_annex(vring.size)))
     }
 
+    /// Whether the queues have stopped with requests that only the in-flight log knows.
+    pub(crate) fn has_left_requests(&self) -> bool {
+        self.is_still() && self.log.as_ref().is_some_and(|log| log.has_requests())
+    }
+
     /// Whether a queue is on its way back.
     pub(crate) fn awaits_queue(&self) -> bool {
         self.vrings.iter().any(|vring| vring.at == Place::Returning)
