@@ -130,6 +130,7 @@ fn settings(state: &State, command: &Command) -> Settings {
                 .map(|user| json!({ "role": user.role })),
         ),
         Command::SetVmTimeout { .. }
+        | Command::SetStorage(_)
         | Command::Migration(MigrationCommand::SetBalancing(_))
         | Command::Layout(LayoutCommand::Default(_))
         | Command::Access(AccessCommand::Operators(_))
@@ -138,6 +139,8 @@ fn settings(state: &State, command: &Command) -> Settings {
                 "vm_timeout": state.vm_timeout(),
                 "balance": state.balancing,
                 "code": state.default_code,
+                "copies": state.storage.copies,
+                "delete_snapshots_early": state.storage.delete_snapshots_early,
                 "operators": state.access.operators,
                 "alert_delay": state.alerts.delay(),
             });

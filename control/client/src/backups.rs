@@ -4,9 +4,6 @@ use serde::{Deserialize, Serialize};
 use unibody_state::{BackupJob, BackupRepository, BackupRule, BackupSchedule, Retention, Timing, Track};
 use utoipa::ToSchema;
 
-/// Says that a scheduled run could not prune beside another program. A process prints it, and a task's result has it as a key.
-pub const UNPRUNED: &str = "unpruned";
-
 /// Part of the error of a run that has made a whole backup. Such a run is not repeated before its next period: that would mend
 /// nothing, and its backups would displace those that the schedule keeps.
 pub const MADE: &str = "the backup was made, but";
@@ -29,6 +26,8 @@ pub struct BackupOrder {
 pub enum BackupRequest {
     /// Answer: a [`BackupSettings`].
     Settings,
+    /// Answer: a [`SureTime`].
+    Time,
     /// Answer: the [`BackupRepository`] at this location. No other answer has secrets.
     Secrets(String),
     /// Keep a repository and its secrets.
@@ -51,7 +50,8 @@ pub enum BackupRequest {
 pub struct NewBackupSchedule {
     /// What it backs up.
     pub job: BackupJob,
-    /// Which backups it keeps. All zeros end the schedule, and make a VM an exception to the repository's rule.
+    /// Which backups it keeps. All zeros end the schedule. A VM then inherits the repository's rule again, or becomes an exception to it
+    /// if it has had no schedule of its own.
     pub keep: Retention,
     /// When it runs.
     #[serde(default, skip_serializing_if = "Timing::is_empty")]
@@ -68,4 +68,21 @@ pub struct BackupSettings {
     /// The rules for all VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<BackupRule>,
+}
+
+/// The time by which backups are forgotten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SureTime {
+    /// Seconds since 1970. Absent while the node's clock has jumped, or differs from those of the other nodes.
+    pub time: Option<u64>,
+}
+
+/// What the run of a schedule has done to the older backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tended {
+    /// The number of those that it has deleted.
+    pub forgotten: usize,
+    /// Their space is still to be freed, because another program has used the repository.
+    pub unpruned: bool,
 }

@@ -127,6 +127,14 @@ impl Calendar {
         }
     }
 
+    /// Whether a backup is younger than a retention promises. Backups with wrong times may have taken its place among the newest.
+    pub fn is_promised(&self, (time, next): (u64, u64), keep: Retention, now: u64) -> bool {
+        counts(keep).into_iter().any(|(period, count)| {
+            let [own, next, now] = [time, next, now].map(|time| self.number(period, time));
+            own != next && (0..count.into()).contains(&(now - own))
+        })
+    }
+
     /// For the times of backups, oldest first, whether each is kept.
     ///
     /// The last backup before `since` may be that of a deleted VM with the same name. It stays as long as its period does.
@@ -227,6 +235,23 @@ mod tests {
         let kept = |runs: usize| berlin(0, 0).kept(&times[..runs], keep, Some(3 * 3600));
         assert_eq!(kept(4), [false, true, true, true]);
         assert_eq!(kept(5), [false, false, false, true, true]);
+    }
+
+    #[test]
+    fn a_backup_is_promised_by_its_age_whatever_later_ones_say() {
+        const DAY: u64 = 24 * 3600;
+        let keep = Retention {
+            daily: 7,
+            ..Retention::default()
+        };
+        let calendar = Calendar::in_utc(&Timing::default());
+        let is_promised = |time, next| calendar.is_promised((time, next), keep, 100 * DAY);
+        assert!(is_promised(94 * DAY, 95 * DAY) && !is_promised(93 * DAY, 94 * DAY));
+        assert!(
+            !is_promised(94 * DAY, 94 * DAY + 1),
+            "it is not the last of its day"
+        );
+        assert!(!is_promised(465 * DAY, 100 * DAY), "its own time is wrong");
     }
 
     #[test]

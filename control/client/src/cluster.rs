@@ -15,7 +15,7 @@ use crate::api::{
 };
 use crate::connection::{Credentials, Security, Untrusted, is_unsent};
 use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
-use crate::layout::{Code, DefaultCode};
+use crate::layout::{Code, DefaultCode, Storage};
 use crate::local_request::LocalRequest;
 use crate::moves::{Advice, MoveStatus, NewMove};
 use crate::text::size;
@@ -250,6 +250,16 @@ impl Client {
         self.put("/v1/settings/code", &DefaultCode { code })
     }
 
+    /// The settings for volumes and snapshots.
+    pub fn storage(&self) -> Result<Storage> {
+        self.get("/v1/settings/storage")
+    }
+
+    /// Replaces them.
+    pub fn set_storage(&self, settings: unibody_state::StorageSettings) -> Result<()> {
+        self.put("/v1/settings/storage", &settings)
+    }
+
     /// Starts or ends the draining of a node.
     pub fn drain_node(&self, node: &str, on: bool, live_only: bool) -> Result<()> {
         self.post(&path("nodes", node, "/drain"), &Drain { on, live_only })
@@ -291,6 +301,11 @@ impl Client {
     /// Has a volume served: on this node, or on the one that serves it now.
     pub fn attach(&self, volume: &str, node: Option<String>) -> Result<Attached> {
         self.post(&path("volumes", volume, "/attach"), &OnNode { node })
+    }
+
+    /// The same for the import or restore that writes the volume.
+    pub fn attach_to_fill(&self, volume: &str, node: Option<String>) -> Result<Attached> {
+        self.post(&path("volumes", volume, "/attach?fill=true"), &OnNode { node })
     }
 
     /// All networks.

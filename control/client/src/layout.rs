@@ -120,6 +120,15 @@ pub struct DefaultCode {
     pub code: Code,
 }
 
+/// The settings for volumes and snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Storage {
+    /// What is set.
+    pub settings: unibody_state::StorageSettings,
+    /// The copies that a new volume without a code gets now.
+    pub new_copies: u32,
+}
+
 /// The layout of a volume, from the control state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LayoutStatus {

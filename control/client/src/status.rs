@@ -179,6 +179,9 @@ pub struct VolumeStatus {
     /// What it has lost. Its `state` is only about the copies of the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// The requests of its guest that cannot be served now. They go on by themselves when they can. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<WaitingStatus>,
     /// An import or a restore is still writing it, or was killed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
@@ -260,6 +263,9 @@ pub struct ReactorStatus {
 /// The status of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
+    /// What its clock shows, seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<u64>,
     /// Its disks.
     pub disks: Vec<DiskStatus>,
     /// Its volumes.
@@ -318,6 +324,22 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u64>)]
     pub gone: Vec<unibody_state::NodeId>,
+}
+
+/// The numbers of a guest's requests that wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WaitingStatus {
+    /// No disk with a copy has room for these.
+    pub for_room: u32,
+    /// No copy can be reached for these.
+    pub for_copies: u32,
+}
+
+impl DiskStatus {
+    /// Whether the device reports that it is failing.
+    pub fn is_failing(&self) -> bool {
+        self.health.as_ref().is_some_and(|health| !health.passed)
+    }
 }
 
 /// Why a node is not a good place for a VM.

@@ -11,7 +11,7 @@ use unibody_state::{
 };
 
 use crate::api::{Cause, NewVolume, Resize};
-use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule, SureTime};
 use crate::cluster::{Client, path, segment};
 use crate::layout::{DiskClass, LayoutChange};
 use crate::local_request::{Fault, LocalRequest};
@@ -268,17 +268,34 @@ impl Target {
 
     /// The socket of a volume on this machine. A cluster first attaches the volume to this node, unless it is in use elsewhere.
     pub fn local_socket(&self, name: &str) -> Result<PathBuf> {
+        self.socket(name, false)
+    }
+
+    /// The same for the import or restore that writes the volume, which is refused to all others until then.
+    pub fn socket_to_fill(&self, name: &str) -> Result<PathBuf> {
+        self.socket(name, true)
+    }
+
+    fn socket(&self, name: &str, fills: bool) -> Result<PathBuf> {
         let socket = match self {
             Target::Alone(_) => {
                 let volume = self
                     .volume(name)?
                     .with_context(|| format!("there is no volume {name}"))?;
+                ensure!(
+                    fills || !volume.unfinished,
+                    "volume {name} is {}",
+                    why_unfinished(name)
+                );
                 volume.socket.with_context(|| match volume.reason {
                     Some(why) => format!("{name} is not served: {why}"),
                     None => format!(
                         "{name} is not served: `unibody volume attach {name} --socket PATH` does that"
                     ),
                 })?
+            }
+            Target::Cluster(client) if fills => {
+                client.attach_to_fill(name, Some(client.status()?.node))?.socket
             }
             Target::Cluster(client) => client.attach(name, Some(client.status()?.node))?.socket,
         };
@@ -494,6 +511,7 @@ impl Target {
         let repository = |location| path("backups/repositories", location, "");
         let answer: Value = match &request {
             BackupRequest::Settings => client.get("/v1/backups"),
+            BackupRequest::Time => client.get("/v1/backups/time"),
             BackupRequest::Secrets(location) => client.get(&repository(location)),
             BackupRequest::Connect(new) => client.put("/v1/backups/repositories", new),
             BackupRequest::Disconnect(location) => client.delete(&repository(location)),
@@ -583,6 +601,12 @@ impl Target {
     /// The repositories and schedules of backups.
     pub fn backup_settings(&self) -> Result<BackupSettings> {
         self.ask_about_backups(BackupRequest::Settings)
+    }
+
+    /// The present time, unless the node doubts its clock.
+    pub fn sure_time(&self) -> Result<Option<u64>> {
+        self.ask_about_backups(BackupRequest::Time)
+            .map(|SureTime { time }| time)
     }
 
     /// Where the backups of all VMs and volumes continue, or of those with one name.

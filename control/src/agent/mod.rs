@@ -346,7 +346,9 @@ impl Agent {
         notices.extend(self.disks.without_log(state));
         notices.extend(self.ledgers.notices());
         notices.extend(crate::volumes::verify::notices(state, self.context.me));
+        notices.extend(crate::clock::jump_notice());
         NodeStatus {
+            time: Some(crate::clock::now()),
             disks: self.disks.status(state, shards),
             volumes,
             reactors: shards.iter().map(status::reactor_status).collect(),

@@ -191,6 +191,9 @@ pub(crate) fn volume_status(
     });
     if let Some(export) = export {
         let shared = export.shared();
+        let [for_room, for_copies] = unibody_dataplane::frontend::Lack::ALL.map(|lack| shared.waiting(lack));
+        status.waiting = (for_room + for_copies > 0)
+            .then_some(unibody_client::status::WaitingStatus { for_room, for_copies });
         // Zeros are left out, because the status of thousands of idle volumes is long enough.
         let traffic = shared.traffic.list().into_iter().filter(|(_, value)| *value > 0);
         status.counters.extend(traffic);

@@ -92,6 +92,7 @@ pub(crate) fn all(status: &ClusterStatus, state: &State, advice: Vec<String>, no
     );
     all.extend(of_nodes(status).into_iter().map(by_node));
     all.extend(of_losses(status).into_iter().chain(of_unfinished(status, state)));
+    all.extend(of_waiting(status, state));
     all.extend(of_vms(status));
     all.extend(of_standbys(status));
     all.extend(of_backlogs(status.volumes.iter().map(|one| &one.volume)));
@@ -281,6 +282,13 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
         )),
     };
     (unavailable, degraded)
+}
+
+pub(crate) fn of_waiting(status: &ClusterStatus, state: &State) -> Option<Condition> {
+    let volumes = status.volumes.iter().map(|one| &one.volume);
+    let disks = status.disks.iter().map(|one| &one.disk);
+    let (title, text) = crate::volumes::waiting::describe(state, volumes, disks)?;
+    Some(condition("guests-wait", Critical, "", title, text))
 }
 
 fn of_losses(status: &ClusterStatus) -> Option<Condition> {

@@ -104,7 +104,7 @@ impl Alone {
                     scheduler.round(&any_node, &servers, now).ok();
                 }
                 if are_possible {
-                    chores.run(&any_node, crate::clock::now());
+                    chores.run(&any_node);
                 }
                 std::thread::sleep(CHORES_INTERVAL);
             }

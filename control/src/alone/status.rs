@@ -103,6 +103,10 @@ impl Alone {
             &state.backups,
             crate::clock::now(),
         ));
+        let waiting = crate::volumes::waiting::describe(state, status.volumes.iter(), status.disks.iter());
+        status
+            .notices
+            .extend(waiting.map(|(title, text)| format!("{title}. {text}")));
         let concerns = crate::volumes::backups::copies::concerns(state).into_iter();
         status
             .notices

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::Value;
 use unibody_client::ancestry::Site;
-use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule};
+use unibody_client::backups::{BackupRequest, BackupSettings, NewBackupSchedule, SureTime};
 use unibody_state::{BackupRepository, BackupRule, Track};
 
 use super::extract::{JsonBody, Path, Query};
@@ -24,6 +24,12 @@ async fn done(api: Api, request: BackupRequest) -> Done {
 #[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSettings)))]
 pub(super) async fn backup_settings(State(api): State<Api>) -> Reply<Value> {
     answer(api, BackupRequest::Settings).await
+}
+
+/// The time by which a schedule forgets old backups.
+#[utoipa::path(get, path = "/v1/backups/time", responses((status = 200, body = SureTime)))]
+pub(super) async fn backup_time(State(api): State<Api>) -> Reply<Value> {
+    answer(api, BackupRequest::Time).await
 }
 
 /// Keeps a repository with its secrets, or replaces these. The node does not try them.

@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::extract::State;
 use unibody_client::api::Settings;
-use unibody_client::layout::{Code, DefaultCode};
-use unibody_state::Command;
+use unibody_client::layout::{Code, DefaultCode, Storage};
+use unibody_state::{Command, StorageSettings};
 
 use super::extract::JsonBody;
 use super::{Api, Done};
@@ -37,5 +37,23 @@ pub(super) async fn default_code(State(api): State<Api>) -> Json<DefaultCode> {
 pub(super) async fn set_default_code(State(api): State<Api>, JsonBody(new): JsonBody<DefaultCode>) -> Done {
     let (view, _) = api.upgraded_view().await;
     api.propose_no_content(crate::volumes::layout::set_default(&view.state, new.code)?)
+        .await
+}
+
+/// The settings for volumes and snapshots, and the copies that a new volume gets by them.
+#[utoipa::path(get, path = "/v1/settings/storage", responses((status = 200, body = Storage)))]
+pub(super) async fn storage(State(api): State<Api>) -> Json<Storage> {
+    let (view, _) = api.upgraded_view().await;
+    Json(Storage {
+        settings: view.state.storage,
+        new_copies: crate::volumes::layout::default_copies(&view.state, None),
+    })
+}
+
+/// Replaces the settings for volumes and snapshots. Existing volumes keep their copies.
+#[utoipa::path(put, path = "/v1/settings/storage", request_body = StorageSettings, responses((status = 204)))]
+pub(super) async fn set_storage(State(api): State<Api>, JsonBody(new): JsonBody<StorageSettings>) -> Done {
+    let (view, _) = api.upgraded_view().await;
+    api.propose_no_content(crate::volumes::layout::set_storage(&view.state, new)?)
         .await
 }

@@ -13,7 +13,7 @@ use unibody_state::{
     VOLUME_BYTES_MAX, Volume, planner,
 };
 
-use super::extract::{JsonBody, Making, Path};
+use super::extract::{JsonBody, Making, Path, Query};
 use super::{Api, Done, Reply};
 use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::volumes::{attach, check_unused};
@@ -177,13 +177,27 @@ pub(super) async fn delete_volume(Making(api): Making, Path(name): Path<String>)
     api.propose_no_content(delete).await
 }
 
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Purpose {
+    /// The caller is the import or restore that writes the volume. Otherwise one that is unfinished or partly restored is refused.
+    #[serde(default)]
+    fill: bool,
+}
+
 /// Attaches a volume to a node, or moves it there, and waits until it is served.
-#[utoipa::path(post, path = "/v1/volumes/{name}/attach", params(("name" = String, Path)), request_body = OnNode, responses((status = 200, body = Attached)))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/attach", params(("name" = String, Path), Purpose), request_body = OnNode, responses((status = 200, body = Attached)))]
 pub(super) async fn attach_volume(
     Making(api): Making,
     Path(name): Path<String>,
+    Query(purpose): Query<Purpose>,
     JsonBody(on): JsonBody<OnNode>,
 ) -> Reply<Attached> {
-    api.check_maker(&api.view().await.0.state, &name, false)?;
+    let (view, _) = api.view().await;
+    api.check_maker(&view.state, &name, false)?;
+    if !purpose.fill {
+        view.state.check_filled(&name)?;
+        view.state.check_volume_restored(&name)?;
+    }
     attach(&api, &name, on.node.as_deref()).await.map(Json)
 }

@@ -20,7 +20,7 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
         {
             let any_node = ClusterNode::new(handle.clone());
             let round = tokio::task::spawn_blocking(move || {
-                chores.run(&any_node, crate::clock::now());
+                chores.run(&any_node);
                 chores
             });
             chores = round.await.unwrap_or_default();

@@ -13,7 +13,7 @@ mod tests;
 pub(crate) use scheduler::{SILENCE_MAX, Scheduler, Servers};
 use serde_json::{Value, json};
 use unibody_client::ancestry::Site;
-use unibody_client::backups::{BackupRequest, BackupSettings, MADE, NewBackupSchedule};
+use unibody_client::backups::{BackupRequest, BackupSettings, MADE, NewBackupSchedule, SureTime, Tended};
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{
     BackupCommand, BackupJob, BackupRule, BackupRun, BackupSchedule, Backups, Command, Refused,
@@ -30,8 +30,8 @@ const FIRST_IS_LATE: &str = "its first run has not finished in time";
 /// Most schedules that `status` names.
 const WARNINGS_MAX: usize = 10;
 
-/// How a run has ended: whether it had to leave out a prune, or why it has failed.
-type Outcome = Result<bool, String>;
+/// How a run has ended.
+type Outcome = Result<Tended, String>;
 
 /// Carries out a request, and returns its answer.
 pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<Value, Failed> {
@@ -45,6 +45,10 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: BackupRequest) -> Result<
                 schedules: backups.schedules.clone(),
                 rules: backups.rules.clone(),
             }));
+        }
+        BackupRequest::Time => {
+            let time = any_node.time(&state).sure();
+            return Ok(json!(SureTime { time }));
         }
         BackupRequest::Site(name) => {
             let is_wanted = |one: &str| name.as_ref().is_none_or(|name| name == one);

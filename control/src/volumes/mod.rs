@@ -7,6 +7,7 @@ pub(crate) mod recovery_key;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 pub(crate) mod verify;
+pub(crate) mod waiting;
 
 use std::sync::Arc;
 
@@ -15,6 +16,8 @@ use unibody_client::api::Problem;
 use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::{Command, Disk, EventKind, Named, NodeId, Purpose, Refused, State};
+
+use crate::clock::Time;
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +57,10 @@ pub(crate) trait AnyNode {
     ) -> Result<Vec<Vec<DiskUuid>>, Failed>;
     /// How full each disk that answers is, in percent.
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)>;
+    /// The present time, by the clocks of all nodes that answer.
+    fn time(&self, _: &Arc<State>) -> Time {
+        Time::now(&[])
+    }
     /// The answer of each node that has replicas of the volume; `None` for one that does not answer.
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>>;
     /// Tells the operator about something that was done or has failed in the background.

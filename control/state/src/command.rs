@@ -466,6 +466,8 @@ pub enum Command {
         /// See [`super::VM_TIMEOUTS`].
         seconds: u32,
     },
+    /// Replaces the settings for volumes and snapshots. Since format 28.
+    SetStorage(super::StorageSettings),
     /// Overrides the memory for VMs that a node's configuration has. Since format 9.
     SetMemory {
         /// The node.

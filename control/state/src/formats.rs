@@ -85,6 +85,7 @@ impl Command {
     /// The oldest format that has this command. Programs that support only older formats cannot read it.
     pub fn format(&self) -> u32 {
         match self {
+            Command::SetStorage(_) => FORMAT_WITH_SAFE_DEFAULTS,
             Command::RenameVolume(_) => FORMAT_WITH_VOLUME_RENAMING,
             Command::Layout(
                 super::LayoutCommand::Create { home: Some(_), .. } | super::LayoutCommand::Home { .. },

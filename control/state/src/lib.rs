@@ -84,6 +84,7 @@ pub use storage::old_copies::OldCopy;
 pub use storage::past::{Keep, Origin, Past, Period, Point, Retained, Schedule};
 pub use storage::placement::Chunks;
 pub use storage::rename::RenameVolume;
+pub use storage::settings::StorageSettings;
 pub use storage::snapshots::{
     BASES_MAX, BEFORE_RESTORE, IMAGE_SNAPSHOT, Named, Part, Purpose, SCHEDULED_MAX, SNAPSHOTS_MAX,
     SnapshotCommand,
@@ -163,6 +164,9 @@ pub struct State {
     /// The scheme of new volumes that ask for no other.
     #[serde(default, skip_serializing_if = "is_default")]
     pub default_code: Option<Scheme>,
+    /// The settings for volumes and snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage: StorageSettings,
     /// Users, named tokens and certificates. It has secrets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: Arc<Access>,
@@ -206,6 +210,7 @@ impl Default for State {
             timeouts_version: 0,
             balancing: Balancing::default(),
             default_code: None,
+            storage: StorageSettings::default(),
             access: Arc::default(),
             alerts: Arc::default(),
             tasks: Arc::default(),
@@ -427,6 +432,7 @@ impl State {
             Command::StrandVm { name, epoch } => self.strand_vm(name, *epoch),
             Command::ConfirmTimeouts { node, version } => self.lower_fences(*node, *version),
             Command::SetVmTimeout { seconds } => self.set_vm_timeout(*seconds),
+            Command::SetStorage(settings) => self.set_storage(*settings),
             Command::SetMemory { node, memory } => self.set_memory(*node, *memory),
             Command::Maintenance { node, on } => self.set_maintenance(*node, *on),
             Command::CreateNetwork { name, kind, random } => self.create_network(name, kind, *random),
@@ -485,6 +491,14 @@ impl State {
                 && self.vms.is_empty();
             if before < FORMAT_WITH_KEYS && format >= FORMAT_WITH_KEYS && !is_new && !self.nodes.is_empty() {
                 Arc::make_mut(&mut self.keys).was_plain = true;
+            }
+            // An upgraded cluster was sized for two copies.
+            if before < FORMAT_WITH_SAFE_DEFAULTS
+                && format >= FORMAT_WITH_SAFE_DEFAULTS
+                && !is_new
+                && !self.nodes.is_empty()
+            {
+                self.storage.copies = Some(2);
             }
             if is_new && format >= FORMAT_WITH_MIGRATION {
                 self.balancing = Balancing::On;

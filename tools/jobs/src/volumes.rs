@@ -110,7 +110,7 @@ impl CreateVolume {
                 .map(|volume| volume.mirror)
                 .or(self.mirror)
                 .or(self.layout.scheme().map(|scheme| scheme.copies()))
-                .unwrap_or(2),
+                .unwrap_or_else(|| default_copies(target)),
         })
     }
 }
@@ -118,6 +118,12 @@ impl CreateVolume {
 /// The code of new volumes that ask for nothing.
 pub(crate) fn default_code(target: &Target) -> Option<Scheme> {
     target.cluster().ok()?.default_code().ok()?.0
+}
+
+/// The copies of new volumes that have no code, and ask for nothing. A standalone node has no setting for that.
+pub(crate) fn default_copies(target: &Target) -> u32 {
+    let storage = target.cluster().and_then(|client| client.storage());
+    storage.map_or(2, |storage| storage.new_copies)
 }
 
 /// Tells the operator what was chosen for a new volume beyond the request, and what to know about it. Returns its status.
@@ -162,7 +168,7 @@ pub(crate) fn explain_layout(
 /// Writes an image onto an unfinished volume, and finishes that. If that fails, the volume is deleted.
 pub(crate) fn fill(target: &Target, name: &str, import: Import, caller: &Caller) -> Result<()> {
     let written = target
-        .local_socket(name)
+        .socket_to_fill(name)
         .and_then(|socket| import.write(&socket, caller))
         .and_then(|()| target.finish_volume(name))
         .map_err(|error| space::explain(target, name, error));
@@ -183,8 +189,8 @@ pub struct CreateImage {
     pub from: String,
     /// As in [`CreateVolume`].
     pub format: Option<Format>,
-    /// The number of copies of the image and of its clones.
-    pub mirror: u32,
+    /// The number of copies of the image and of its clones, in place of the default.
+    pub mirror: Option<u32>,
 }
 
 /// An image that was created.
@@ -215,7 +221,7 @@ impl CreateImage {
         let volume = CreateVolume {
             name: self.name.clone(),
             format: self.format,
-            mirror: Some(self.mirror),
+            mirror: self.mirror.or_else(|| Some(default_copies(target))),
             serving: Serving::at(dir.as_ref().map(|dir| dir.path().join("volume.sock"))),
             ..CreateVolume::default()
         };

@@ -5,9 +5,9 @@ use clap::{ArgGroup, Subcommand};
 use serde_json::json;
 use unibody_client::Client;
 use unibody_client::api::Settings;
-use unibody_client::layout::Code;
+use unibody_client::layout::{Code, Storage};
 use unibody_client::moves::Advice;
-use unibody_state::{Balancing, OperatorRights};
+use unibody_state::{Balancing, OperatorRights, StorageSettings};
 
 use crate::flags::node::NodeArgs;
 use crate::flags::time::any_seconds;
@@ -33,6 +33,12 @@ pub(crate) enum ClusterCommand {
         /// The erasure code of new volumes without --code and --copies: 2+1, 4+1, 4+2 or off.
         #[arg(long, group = "setting")]
         code: Option<Code>,
+        /// The copies of new volumes without --code and --copies. auto is 3 if their class has 12 disks in four failure domains, and otherwise 2.
+        #[arg(long, value_parser = ["auto", "1", "2", "3"], group = "setting")]
+        copies: Option<String>,
+        /// Whether scheduled and expiring snapshots are deleted before their time when a disk is 90 % full. Otherwise overwrites wait.
+        #[arg(long, value_parser = ["on", "off"], group = "setting")]
+        delete_snapshots_early: Option<String>,
         /// How long a condition must last before an alert is sent, 1s to 1h.
         #[arg(long, value_name = "TIME", value_parser = any_seconds, group = "setting")]
         alert_delay: Option<u32>,
@@ -98,6 +104,8 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             vm_timeout,
             balance,
             code,
+            copies,
+            delete_snapshots_early,
             alert_delay,
             operator_import_hosts,
             operator_networks,
@@ -106,6 +114,14 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             let client = node.cluster()?;
             if let Some(code) = code {
                 client.set_default_code(code)?;
+            }
+            if copies.is_some() || delete_snapshots_early.is_some() {
+                let old = client.storage()?.settings;
+                client.set_storage(StorageSettings {
+                    copies: copies.map_or(old.copies, |copies| copies.parse().ok()),
+                    delete_snapshots_early: delete_snapshots_early
+                        .map_or(old.delete_snapshots_early, |word| word == "on"),
+                })?;
             }
             if let Some(vm_timeout) = vm_timeout {
                 client.set_settings(&Settings { vm_timeout })?;
@@ -158,6 +174,25 @@ fn show(client: &Client, out: Out) -> Result<()> {
     if let Ok(code) = client.default_code() {
         settings["code"] = json!(code);
         text += &format!("\ncode: {code}");
+    }
+    if let Ok(Storage {
+        settings: storage,
+        new_copies,
+    }) = client.storage()
+    {
+        settings["copies"] = json!(storage.copies);
+        settings["delete_snapshots_early"] = json!(storage.delete_snapshots_early);
+        text += &format!(
+            "\ncopies: {}\ndelete-snapshots-early: {}",
+            storage
+                .copies
+                .map_or(format!("auto (now {new_copies})"), |copies| copies.to_string()),
+            if storage.delete_snapshots_early {
+                "on"
+            } else {
+                "off"
+            }
+        );
     }
     if let Ok(alerts) = client.alert_settings() {
         settings["alert_delay"] = json!(alerts.delay);

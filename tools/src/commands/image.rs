@@ -34,9 +34,9 @@ enum ImageCommand {
         /// The image's format [default: from the file extension].
         #[arg(long, value_parser = flags::format())]
         format: Option<Format>,
-        /// Number of copies of the image and of its clones, 1 to 3.
-        #[arg(long = "copies", alias = "mirror", default_value_t = 2, value_name = "N")]
-        mirror: u32,
+        /// Number of copies of the image and of its clones, 1 to 3 [default: see `cluster show`].
+        #[arg(long = "copies", alias = "mirror", value_name = "N")]
+        mirror: Option<u32>,
         #[command(flatten)]
         detach: DetachArgs,
     },
@@ -66,7 +66,7 @@ pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
                     name,
                     from: Some(from),
                     format,
-                    mirror: Some(mirror),
+                    mirror,
                     ..CreateVolume::default()
                 };
                 return super::volume::import_as_task(client, job, true, detach, out);

@@ -448,6 +448,7 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
         format!("{} x {}", v.stripe_width, size(v.stripe_unit)),
         match (&v.unreadable, &v.damage, &*v.state) {
             (Some(_), ..) => "unavailable".into(),
+            _ if v.waiting.is_some() => "waiting".into(),
             _ if v.unfinished || v.restoring.is_some() => "unfinished".into(),
             (_, Some(_), "healthy") => "damaged".into(),
             _ => v.state.clone(),

@@ -17,7 +17,7 @@ use world::{World, named};
 
 /// The seeds that run side by side by default, with the number of steps and those to draw from. A node by itself has time for all.
 const USUAL: [(u64, usize, &str); 2] = [
-    (6, 39, ""),
+    (6, 40, ""),
     (1, 4, "older_machine+destroy_node+maintenance+freeze"),
 ];
 

@@ -87,6 +87,8 @@ pub(super) struct Site {
     pub(super) nodes: Vec<Node>,
     pub(super) disks: Vec<Disk>,
     pub(super) is_encrypted: bool,
+    /// The nodes have a loopback device of their own.
+    pub(super) has_own_network: bool,
     /// A node was killed at some time in this run.
     pub(super) has_crashed: bool,
     /// A disk has left for good at some time in this run.
@@ -97,6 +99,16 @@ pub(super) struct Site {
     log: RefCell<String>,
 }
 
+/// Gives this thread and the processes that it starts a network with only a loopback device. Returns false without root.
+fn enter_own_network() -> bool {
+    // SAFETY: this gives the thread its own network, and leaves its descriptors alone.
+    let has_entered = unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.is_ok();
+    if has_entered {
+        stdout(Command::new("ip").args(words("link set lo up")));
+    }
+    has_entered
+}
+
 impl Site {
     pub(super) fn new(shape: Shape, is_encrypted: bool) -> Self {
         Site {
@@ -104,6 +116,7 @@ impl Site {
             nodes: Vec::new(),
             disks: Vec::new(),
             is_encrypted,
+            has_own_network: enter_own_network(),
             has_crashed: false,
             has_lost_disk: false,
             place: Place::new(),
@@ -358,6 +371,11 @@ impl Site {
 
     /// Starts a node, and does not wait for it.
     pub(super) fn start(&mut self, name: &str) {
+        self.start_with(name, &[]);
+    }
+
+    /// The same with more variables in its environment.
+    pub(super) fn start_with(&mut self, name: &str, environment: &[(&str, String)]) {
         let line = match self.shape.is_alone {
             true => format!("serve --state {} {}", self.path(name), self.flags(name)),
             false => format!("node run --dir {}", self.path(name)),
@@ -367,7 +385,7 @@ impl Site {
             .create(true)
             .append(true)
             .open(self.path(&format!("{name}.log")));
-        let server = Owned::server(self.command(&line).stdout(Stdio::null()).stderr(log.unwrap()));
+        let server = Owned::server(self.command(&line).envs(environment.iter().cloned()).stdout(Stdio::null()).stderr(log.unwrap()));
         self.node(name).process = Some(server);
     }
 

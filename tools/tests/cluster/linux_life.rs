@@ -7,7 +7,7 @@ use std::time::Duration;
 use unibody_harness::guest::small_boot_files;
 use unibody_harness::moves::guest_memory;
 use unibody_harness::net::Net;
-use unibody_harness::{Plan, can_run, skip, wait_within};
+use unibody_harness::{Cluster, Plan, can_run, skip, wait_within};
 use unibody_vmm_adapter::VmmKind;
 
 use super::moves::{CMDLINE, check_confined};
@@ -31,17 +31,9 @@ fn a_linux_guest_gives_memory_back_moves_and_fails_over() {
     }
 }
 
-pub(crate) fn live(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
-    let Some(net) = can_run(vmm).then(|| Net::new(3)).flatten() else {
-        return;
-    };
-    let mut plan = Plan::on(net);
-    plan.flags.push("--memory=2G".into());
-    let mut cluster = plan.start(3, 3);
-    let script: String = format!("MIB={FILLED_MIB}\n{SCRIPT}")
-        .bytes()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+/// Starts the VM `web` on the second node, with a new volume and a shell script. Returns the path of its serial log.
+pub(super) fn start(cluster: &Cluster, vmm: VmmKind, (kernel, initramfs): (&Path, &Path), script: &str) -> String {
+    let script: String = script.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (path, serial) = (cluster.str("vm.toml"), cluster.str("web.serial"));
     let text = format!(
         "name = 'web'\nmemory = '256M'\nvmm = '{vmm}'\nfree_page_reporting = true\nserial_log = '{serial}'\n\
@@ -52,6 +44,17 @@ pub(crate) fn live(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     cluster.create_volume("web");
     cluster.run(1, &["vm", "define", &path]);
     cluster.start_vm(2, "web").unwrap();
+    serial
+}
+
+pub(crate) fn live(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
+    let Some(net) = can_run(vmm).then(|| Net::new(3)).flatten() else {
+        return;
+    };
+    let mut plan = Plan::on(net);
+    plan.flags.push("--memory=2G".into());
+    let mut cluster = plan.start(3, 3);
+    let serial = start(&cluster, vmm, (kernel, initramfs), &format!("MIB={FILLED_MIB}\n{SCRIPT}"));
     let log = || String::from_utf8_lossy(&std::fs::read(&serial).unwrap_or_default()).into_owned();
 
     let memory = guest_memory(cluster.vmm(2, "web").unwrap().pid);

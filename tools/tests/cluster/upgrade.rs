@@ -3,7 +3,9 @@
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use unibody_harness::{Cluster, Plan, Signal, can_run, each, program_path, run, stamps, words};
+use unibody_harness::guest::small_boot_files;
+use unibody_harness::net::Net;
+use unibody_harness::{Cluster, Plan, Signal, can_run, each, install, program_path, run, stamps, words};
 use unibody_vmm_adapter::{VmmKind, guest};
 
 use super::load::Load;
@@ -49,6 +51,38 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
         stamps(&cluster.attach(1, "v"), "--verify-only", "4", "16M");
         cluster.end();
     }
+}
+
+/// Each round writes its number to a sector of its own, and reads all sectors back from the disk.
+const APPENDING: &str = r#"while n=$((n + 1)) && echo $n | dd of=/dev/vda bs=512 seek=$n conv=sync,fsync 2>/dev/null; do
+[ "$(dd if=/dev/vda bs=512 skip=1 count=$n iflag=direct 2>/dev/null | tr -d '\0')" = "$(seq $n)" ] || break
+printf 'UNIBODY-GUEST OK round %x\n' $n; done; echo UNIBODY-GUEST FAIL"#;
+
+#[test]
+fn a_linux_guest_keeps_its_data_while_the_last_release_is_upgraded_in_place() {
+    let Some(old) = release("926050ee").filter(|_| can_run(VmmKind::Qemu)) else {
+        return eprintln!("SKIPPED the upgrade under Linux: it needs QEMU, and 926050ee in UNIBODY_RELEASES");
+    };
+    let Some(net) = Net::new(3) else { return };
+    let mut plan = Plan::on(net);
+    let (kernel, initramfs) = small_boot_files(&crate::guest::cache(), &plan.place.path("")).unwrap();
+    let installed = plan.place.path("unibody");
+    std::fs::copy(old, &installed).unwrap();
+    plan.flags.push("--memory=2G".into());
+    plan.program = Some(installed.clone());
+    let cluster = plan.start(3, 3);
+    super::linux_life::start(&cluster, VmmKind::Qemu, (&kernel, &initramfs), APPENDING);
+    assert_eq!(cluster.boots_after_work("web"), 1);
+
+    std::fs::remove_file(&installed).unwrap();
+    install(&installed, 1);
+    cluster.run(1, &words("cluster upgrade --pause-max 100000"));
+    cluster.wait(1, "the format is raised", |status| status["format"] == unibody_state::FORMAT);
+    assert_eq!(cluster.boots_after_work("web"), 1);
+    cluster.wait_whole(1);
+    cluster.move_vm("web", 3);
+    assert_eq!(cluster.boots_after_work("web"), 1);
+    assert!(cluster.run(1, &["cluster", "show"]).contains("copies: 2"));
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod confinement;
 mod create;
 mod crowding;
 mod files;
+mod full;
 mod hardware;
 mod hosting;
 mod import;

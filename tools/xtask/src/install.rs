@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use crate::step::{cargo, cargo_tool, run, source, target};
 
 /// The commits of the releases from which a cluster can be upgraded.
-const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605", "34ac7578"];
+const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605", "34ac7578", "926050ee"];
 
 /// The version of the test runner that is installed if the machine has none.
 const NEXTEST: &str = "0.9.132";

@@ -161,7 +161,11 @@ impl Volumes {
         for name in self.names_to_compare(context.me, state, changes, tick, drained) {
             match self.attachments.index_of(&name) {
                 Some(index) => {
-                    served |= self.compare(context, state, index, state.node_using(&name), drained);
+                    let user = state.node_using(&name);
+                    served |= self.compare(context, state, index, user, drained);
+                    if let Some(export) = self.attachments.get(index).and_then(|one| one.export.as_ref()) {
+                        export.shared().set_has_guest(user == Some(context.me));
+                    }
                 }
                 None => self.attach(context, state, disks, name),
             }

@@ -13,6 +13,7 @@ use unibody_state::{Command, Disk, EventKind, Named, NodeId, Purpose, RenameVolu
 use super::ask::Reported;
 use super::volumes::{attach, check_unused};
 use super::{ClusterHandle, room};
+use crate::clock::{self, Time};
 use crate::failure::{EFFECTS, Effects, Failure, conflict, explain, name_of, unavailable};
 use crate::volumes::snapshots::{self, Surveyed};
 use crate::volumes::{AnyNode, Failed};
@@ -122,6 +123,15 @@ impl AnyNode for ClusterNode {
 
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)> {
         snapshots::fills(self.reported(state).values().flat_map(|node| &node.disks))
+    }
+
+    fn time(&self, state: &Arc<State>) -> Time {
+        let reported = self.reported(state);
+        let others = reported.iter().filter(|(node, _)| **node != self.handle.me);
+        // The reports have aged by less than clocks may differ.
+        Time::now(&Vec::from_iter(
+            others.filter_map(|(_, status)| status.time.map(clock::ahead)),
+        ))
     }
 
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>> {

@@ -32,7 +32,7 @@ pub(crate) struct DiskReport {
     pub(crate) out_for: BTreeMap<Disk, Duration>,
     /// How full the disks are.
     pub(crate) usage: DiskUsage,
-    /// A disk that has been slow for a long time: see [`Speeds::update`].
+    /// A disk to empty: it reports that it is failing, or has been slow for a long time. See [`Speeds::update`].
     pub(crate) slow: Option<Disk>,
     /// Older copies of disks that are not in service: see [`older_copies`].
     pub(crate) older: Vec<OlderDisk>,
@@ -76,6 +76,16 @@ impl DiskReport {
         self.usage.crowded.retain(known);
         self.usage.used.retain(|disk, _| known(disk));
     }
+}
+
+/// A disk in service that reports that it is failing, and still has data.
+fn failing(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Option<Disk> {
+    let all = reported.values().flat_map(|node| &node.disks);
+    all.filter(|found| found.state == "online" && found.is_failing())
+        .find_map(|found| {
+            let mut kept = state.disks.iter().filter(|(_, record)| !record.out);
+            Some(*kept.find(|(disk, _)| disk.to_string() == found.uuid)?.0)
+        })
 }
 
 /// The older copies of disks that the nodes report, in the form that commands use.
@@ -147,7 +157,7 @@ impl Reports {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, report, speeds) = &mut *last;
         report.update(state, reported);
-        report.slow = speeds.update(now, state, reported);
+        report.slow = failing(state, reported).or(speeds.update(now, state, reported));
         *at = Some(now);
     }
 
@@ -190,5 +200,41 @@ impl Reports {
         let down = self.down.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = down.as_ref().filter(|(at, _)| at.elapsed() < DOWN_AGE_MAX);
         recent.map(|(_, nodes)| nodes.clone()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_client::status::{DiskHealth, DiskStatus};
+    use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::Command;
+    use unibody_state::fixtures::state_with;
+
+    use super::*;
+
+    #[test]
+    fn a_disk_that_reports_its_failure_is_emptied_like_a_slow_one() {
+        let (mut state, reports) = (state_with([1, 2, 3].map(DiskUuid)), Reports::default());
+        let disk = |number, passed| DiskStatus {
+            uuid: Disk(DiskUuid(number)).to_string(),
+            state: "online".into(),
+            health: Some(DiskHealth {
+                passed,
+                ..DiskHealth::default()
+            }),
+            ..DiskStatus::default()
+        };
+        let node = NodeStatus {
+            disks: vec![disk(1, true), disk(2, false), disk(3, false)],
+            ..NodeStatus::default()
+        };
+        let reported = [(NodeId::LOCAL, node)].into();
+        for next in [2, 3].map(DiskUuid) {
+            reports.record(&state, &reported);
+            assert_eq!(reports.last().unwrap().slow, Some(Disk(next)));
+            state.apply_all([Command::DiskSlow { disk: next }]);
+        }
+        reports.record(&state, &reported);
+        assert_eq!(reports.last().unwrap().slow, None);
     }
 }

@@ -326,6 +326,12 @@ impl<'a> Source<'a> {
             return Err("another request to the VM has come".into());
         }
         for (export, volume) in self.exports.iter().zip(&self.note.volumes) {
+            if export.handle.has_waiting() {
+                return Err(format!(
+                    "requests to its disk {} wait for room or copies: see `unibody status`",
+                    volume.config.name
+                ));
+            }
             // A worker does not touch the memory of the guest, and may come and go.
             if volume.is_disk && export.handle.disturbances() != export.disturbances
                 || export.handle.has_failed()

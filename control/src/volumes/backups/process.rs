@@ -8,7 +8,6 @@ use std::process::{ChildStdin, Output, Stdio};
 use std::thread::JoinHandle;
 
 use serde_json::json;
-use unibody_client::backups::UNPRUNED;
 use unibody_client::child;
 use unibody_state::BackupSchedule;
 
@@ -54,7 +53,8 @@ impl Process {
         let Ok(Ok(output)) = self.output.take_if(|output| output.is_finished())?.join() else {
             return Some(Err("its process was lost".into()));
         };
-        let is_unpruned = output.stdout.trim_ascii() == UNPRUNED.as_bytes();
-        Some(child::error_of(&output).map_or(Ok(is_unpruned), Err))
+        // A prune prints nothing.
+        let tended = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        Some(child::error_of(&output).map_or(Ok(tended), Err))
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use unibody_client::backups::BackupOrder;
+use unibody_client::backups::{BackupOrder, Tended};
 use unibody_client::calendar::Period;
 use unibody_state::{
     BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
@@ -209,9 +209,15 @@ impl Scheduler {
         match outcome {
             // A prune is no backup.
             Ok(_) if order.prune => {}
-            Ok(is_unpruned) => {
+            Ok(Tended { forgotten, unpruned }) => {
                 commit(order.time, None)?;
-                if is_unpruned {
+                if forgotten > 0 {
+                    let text = format!(
+                        "the schedule of {name} has deleted {forgotten} of its old backups in {location}"
+                    );
+                    leader.report(name, text);
+                }
+                if unpruned {
                     self.unpruned
                         .entry(location.clone())
                         .or_insert((order.job.clone(), now));

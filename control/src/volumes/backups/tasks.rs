@@ -1,7 +1,7 @@
 //! The run of a schedule as a task. Since control format 21.
 
 use serde_json::{Value, json};
-use unibody_client::backups::{BackupOrder, UNPRUNED};
+use unibody_client::backups::BackupOrder;
 use unibody_client::tasks::Work;
 use unibody_state::{
     Attempt, BackupSchedule, Command, NodeId, SCHEDULED_BACKUP, State, Task, TaskOrder, TaskState, TaskStep,
@@ -60,9 +60,9 @@ pub(super) fn open(state: &State) -> impl Iterator<Item = (&String, BackupOrder)
 
 /// The outcome of a task that has ended.
 pub(super) fn outcome(task: &Task) -> Option<Outcome> {
-    let result = || serde_json::from_str::<Value>(task.outcome.result.as_ref()?).ok();
+    let result = || serde_json::from_str(task.outcome.result.as_ref()?).ok();
     match task.state {
-        TaskState::Done => Some(Ok(result().is_some_and(|result| result[UNPRUNED] == true))),
+        TaskState::Done => Some(Ok(result().unwrap_or_default())),
         TaskState::Cancelled => Some(Err("its task was cancelled".into())),
         _ => task.outcome.error.clone().map(Err),
     }

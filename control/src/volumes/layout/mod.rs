@@ -7,12 +7,16 @@ use unibody_client::layout::{Code, NewLayout};
 
 use unibody_state::planner::classes::{classes, domains, of_mirrors};
 use unibody_state::{
-    ANY_CLASS, Command, FORMAT_WITH_LAYOUTS, Layout, LayoutCommand, MIRROR_MAX, Refused, Scheme, State,
-    Volume,
+    ANY_CLASS, Command, DiskRecord, FORMAT_WITH_LAYOUTS, FORMAT_WITH_SAFE_DEFAULTS, Layout, LayoutCommand,
+    MIRROR_MAX, Refused, Scheme, State, StorageSettings, Volume,
 };
 
-/// The copies of a volume that asks for nothing.
+/// The fewest copies of a volume that asks for nothing.
 const COPIES_DEFAULT: u32 = 2;
+/// From so many disks on, a second failure during a rebuild is likely to hit a volume with two copies.
+pub(crate) const MANY_DISKS: usize = 12;
+/// With so many failure domains, one can be emptied although volumes have three copies.
+const DOMAINS_FOR_THREE: usize = 4;
 
 pub(crate) fn check_format(state: &State) -> Result<(), Refused> {
     unibody_state::require_format(state.format, FORMAT_WITH_LAYOUTS)
@@ -25,6 +29,23 @@ fn fastest(state: &State, needed: u32) -> Option<String> {
     all.iter()
         .find(|(_, domains)| all.len() > 1 && *domains >= needed as usize)
         .map(|(class, _)| (*class).to_owned())
+}
+
+/// The copies of a new volume that asks for none. Without a class it gets the one that two copies would get.
+pub(crate) fn default_copies(state: &State, class: Option<&str>) -> u32 {
+    let class = class
+        .map(str::to_owned)
+        .or_else(|| fastest(state, COPIES_DEFAULT));
+    let class = class.as_deref().filter(|class| *class != ANY_CLASS);
+    let is_of_class = |disk: &&DiskRecord| !disk.out && class.is_none_or(|class| disk.class() == class);
+    let is_large = state.format >= FORMAT_WITH_SAFE_DEFAULTS
+        && !state.nodes.is_empty()
+        && state.disks.values().filter(is_of_class).count() >= MANY_DISKS
+        && domains(state, class) >= DOMAINS_FOR_THREE;
+    state
+        .storage
+        .copies
+        .unwrap_or(COPIES_DEFAULT + u32::from(is_large))
 }
 
 /// Refuses a class, or all disks, with fewer failure domains than `needed`.
@@ -88,7 +109,8 @@ pub(crate) fn resolve(
     layout.cold_class = new.cold_class.clone().or(layout.cold_class);
     let copies = mirror
         .or(layout.code.map(Scheme::copies))
-        .unwrap_or(old.map_or(COPIES_DEFAULT, |old| old.mirror));
+        .or(old.map(|old| old.mirror))
+        .unwrap_or_else(|| default_copies(state, new.class.as_deref()));
     if !(1..=MIRROR_MAX).contains(&copies) {
         return Err(Refused::Mirror(copies));
     }
@@ -207,4 +229,77 @@ pub(crate) fn set_default(state: &State, Code(scheme): Code) -> Result<Command, 
         .into_iter()
         .try_for_each(|scheme| check_scheme(state, scheme, None))?;
     Ok(Command::Layout(LayoutCommand::Default(scheme)))
+}
+
+/// The command that replaces the settings for volumes and snapshots.
+pub(crate) fn set_storage(state: &State, settings: StorageSettings) -> Result<Command, Refused> {
+    unibody_state::require_format(state.format, FORMAT_WITH_SAFE_DEFAULTS)
+        .map_err(|why| Refused::Conflict(why.into()))?;
+    let changed = settings
+        .copies
+        .filter(|_| settings.copies != state.storage.copies);
+    if let Some(copies) = changed.filter(|copies| *copies <= MIRROR_MAX) {
+        check_domains(state, None, (&format!("{copies} copies need"), copies), |_| None)?;
+    }
+    Ok(Command::SetStorage(settings))
+}
+
+#[cfg(test)]
+mod tests {
+    use unibody_dataplane::ids::DiskUuid;
+    use unibody_state::fixtures::{add_disk, numbered_node};
+    use unibody_state::{Disk, FORMAT, NodeId};
+
+    use super::*;
+
+    /// A cluster that was founded in a format, with so many disks of each class in each node.
+    fn cluster(founded_in: u32, nodes: &[&[(&str, u128)]]) -> State {
+        let (mut state, mut numbers) = (State::default(), (1..).map(DiskUuid));
+        for (node, classes) in (1..).zip(nodes) {
+            state.apply_all([numbered_node(node, 0), Command::UseFormat { format: founded_in }]);
+            for &(class, count) in *classes {
+                for disk in numbers.by_ref().take(count as usize) {
+                    let (class, add) = (class.into(), add_disk(disk, NodeId(node), ""));
+                    state.apply_all([
+                        add,
+                        Command::Layout(LayoutCommand::DiskClass {
+                            disk: Disk(disk),
+                            class,
+                        }),
+                    ]);
+                }
+            }
+        }
+        state.apply_all([Command::UseFormat { format: FORMAT }]);
+        state
+    }
+
+    #[test]
+    fn new_volumes_get_three_copies_where_their_class_is_large_enough() {
+        let chosen = |state: &State| {
+            let (layout, copies) = of_new(state, &NewLayout::default(), None).unwrap();
+            (layout.class, copies)
+        };
+        let (three, four): (&[_], &[_]) = (&[("ssd", 3)], &[("ssd", 4)]);
+        assert_eq!(chosen(&cluster(FORMAT, &[three; 4])), (None, 3));
+        assert_eq!(
+            chosen(&cluster(FORMAT, &[four; 3])),
+            (None, 2),
+            "no node could be drained"
+        );
+        assert_eq!(
+            chosen(&cluster(FORMAT, &[three, three, three, &[("ssd", 2)]])),
+            (None, 2)
+        );
+        let (mixed, slow): (&[_], &[_]) = (&[("ssd", 1), ("hdd", 4)], &[("hdd", 4)]);
+        assert_eq!(
+            chosen(&cluster(FORMAT, &[mixed, mixed, slow, slow])),
+            (Some("ssd".into()), 2)
+        );
+
+        let mut upgraded = cluster(FORMAT_WITH_SAFE_DEFAULTS - 1, &[three; 4]);
+        assert_eq!(chosen(&upgraded), (None, 2));
+        upgraded.apply_all([set_storage(&upgraded, StorageSettings::default()).unwrap()]);
+        assert_eq!(chosen(&upgraded), (None, 3));
+    }
 }

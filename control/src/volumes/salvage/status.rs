@@ -92,7 +92,7 @@ fn why_unreadable(state: &State, outage: &Outage, status: &VolumeStatus, is_serv
 }
 
 fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
-    let of_state = state.with_bases(&status.name).find_map(|(key, volume)| {
+    let of_state = state.with_unmended_bases(&status.name).find_map(|(key, volume)| {
         let (chunks, then) = match (&volume.salvage.buried, &volume.salvage.lost) {
             (buried, _) if !buried.is_empty() => (buried, format!("Older data is kept in stripes, which keep their code until then: `unibody volume salvage {}` serves it, and its --discard gives it up", shell_word(&status.name))),
             (_, lost) if !lost.is_empty() => (lost, format!("Restore a backup, or check the guest. `unibody volume salvage '{key}' --acknowledge` clears this notice")),
@@ -103,7 +103,7 @@ fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
         Some(format!("{it} has lost up to {}, which are I/O errors until they are written. {then}", size(bytes)))
     });
     let of_blocks = || {
-        state.with_bases(&status.name).find_map(|(key, volume)| {
+        state.with_unmended_bases(&status.name).find_map(|(key, volume)| {
         let damaged = &volume.salvage.damaged;
         let it = if key == status.name { "it".into() } else { format!("its base {key}") };
         let more = if damaged.len() == DAMAGED_MAX { "at least " } else { "" };

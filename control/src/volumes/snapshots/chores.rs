@@ -1,17 +1,20 @@
-//! What happens to snapshots without a request: schedules take them, and they are deleted when they expire or a disk is
-//! nearly full. The leader of a cluster does this, or a node by itself.
+//! What happens to snapshots without a request: schedules take them, and they are deleted when their time is over. The leader of a
+//! cluster does this, or a node by itself.
 //!
-//! A schedule keeps a number of snapshots, not an age. So an old one goes only after a new one was taken.
+//! A schedule keeps a number of snapshots, so an old one goes only after a new one was taken. A nearly full disk gets no new ones, and
+//! there each ends at the age that its schedule promises. Only the snapshots of backups go earlier, unless a setting allows more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use unibody_client::snapshots::Kind;
-use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, State, Volume};
+use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, Retained, State, Volume};
 
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
+use crate::clock::Time;
+use crate::unprotected::some_of;
 use crate::volumes::AnyNode;
 
 /// The time that the snapshot of a backup's run gets to be opened.
@@ -27,7 +30,7 @@ const DAY: u64 = 24 * 3600;
 enum Chore {
     /// Take a scheduled snapshot of a VM or volume.
     Take(Kind, String, Period),
-    /// Delete a snapshot. If that is for lack of space: which disk is how full.
+    /// Delete a snapshot. If that is early, for lack of space: which disk is how full.
     Delete(Named, String, Option<(Disk, u64)>),
     /// Delete a temporary clone.
     DeleteVolume(Named),
@@ -44,37 +47,65 @@ fn scheduled_name(period: Period, time: u64) -> String {
     time.format(form).to_string()
 }
 
-/// The snapshot of a volume that has to go next. That is never `undo`.
+/// Whether the time of a snapshot is over. `newer` snapshots have the same schedule.
+fn is_over(
+    volume: &Volume,
+    (name, retained): (&str, &Retained),
+    newer: usize,
+    is_crowded: bool,
+    time: Time,
+) -> bool {
+    let now = time.reached_since(retained.time);
+    match retained.keep {
+        Keep::Forever => false,
+        // That of a backup is no user's, and must not outlast a crash for long.
+        Keep::Until(until) if name.starts_with(BACKUP_PREFIX) => until <= time.earliest,
+        Keep::Until(until) => until <= now,
+        Keep::Scheduled(period) => {
+            let periods = volume.past.schedule.periods();
+            let count = periods
+                .iter()
+                .find(|(of, _)| *of == period)
+                .map_or(0, |&(_, count)| u64::from(count));
+            let is_displaced =
+                newer as u64 >= count && period.number(now) >= period.number(retained.time) + count;
+            // The snapshots of a period that was switched off stay.
+            count > 0 && (is_displaced || is_crowded && now >= retained.time + count * period.seconds())
+        }
+    }
+}
+
+/// The snapshot of a volume that has to go next. That is never `undo`. With `is_early`, all that are not permanent may go for room.
 fn to_delete<'a>(
     volume: &'a Volume,
-    undo: Option<&str>,
+    (undo, is_early): (Option<&str>, bool),
     fills: &[(Disk, u64)],
-    now: u64,
+    time: Time,
 ) -> Option<(&'a str, Option<(Disk, u64)>)> {
-    let past = &volume.past;
+    let (past, crowded) = (&volume.past, fullest(fills, volume, CRITICAL));
     let deletable = || past.snapshots().filter(move |(name, _)| Some(*name) != undo);
-    if let Some((name, _)) =
-        deletable().find(|(_, retained)| matches!(retained.keep, Keep::Until(until) if until <= now))
-    {
-        return Some((name, None));
-    }
-    for (period, count) in past.schedule.periods() {
-        let mut scheduled = deletable()
-            .rev()
-            .filter(|(_, retained)| retained.keep == Keep::Scheduled(period));
-        // The snapshots of a period that was switched off stay.
-        if let Some((name, _)) = scheduled.nth(count.into()).filter(|_| count > 0) {
+    let mut newer = [0; 3];
+    for snapshot @ (name, retained) in deletable().rev() {
+        let newer = match retained.keep {
+            Keep::Scheduled(period) => {
+                newer[period as usize] += 1;
+                newer[period as usize] - 1
+            }
+            _ => 0,
+        };
+        if is_over(volume, snapshot, newer, crowded.is_some(), time) {
             return Some((name, None));
         }
     }
     // A version with clones would free nothing.
     let expiring = deletable()
         .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0)
-        .filter(|(name, retained)| {
-            !name.starts_with(BACKUP_PREFIX) || now.abs_diff(retained.time) >= BACKUP_GRACE_SECONDS
+        .filter(|(name, retained)| match name.starts_with(BACKUP_PREFIX) {
+            true => time.shown.abs_diff(retained.time) >= BACKUP_GRACE_SECONDS,
+            false => is_early,
         });
     let last = expiring.clone().next()?;
-    let (disk, fill) = fullest(fills, volume, CRITICAL)?;
+    let (disk, fill) = crowded?;
     // The snapshot taken before a restore has data that no other snapshot has, so it is deleted last.
     let mut others = expiring.filter(|(name, _)| !name.starts_with(BEFORE_RESTORE));
     let (name, _) = match others.clone().next_back() {
@@ -86,17 +117,18 @@ fn to_delete<'a>(
     Some((name, Some((disk, fill))))
 }
 
-fn due(state: &State, fills: &[(Disk, u64)], now: u64) -> Vec<Chore> {
-    let mut chores = Vec::new();
+fn due(state: &State, fills: &[(Disk, u64)], time: Time) -> Vec<Chore> {
+    let (mut chores, now) = (Vec::new(), time.shown);
     for (name, volume) in &state.volumes {
         let named = || Named {
             name: name.clone(),
             id: volume.id,
         };
-        if volume.past.until.is_some_and(|until| until <= now) && state.vm_using(name).is_none() {
+        if volume.past.until.is_some_and(|until| until <= time.earliest) && state.vm_using(name).is_none() {
             chores.push(Chore::DeleteVolume(named()));
         }
-        if let Some((snapshot, why)) = to_delete(volume, state.undo_snapshot(name), fills, now) {
+        let allowed = (state.undo_snapshot(name), state.deletes_snapshots_early());
+        if let Some((snapshot, why)) = to_delete(volume, allowed, fills, time) {
             chores.insert(0, Chore::Delete(named(), snapshot.to_owned(), why));
         }
         for (period, _) in volume
@@ -148,25 +180,41 @@ impl Chores {
     }
 
     /// Does what is due. What fails is due again at the next call.
-    pub(crate) fn run(&mut self, any_node: &dyn AnyNode, now: u64) {
+    pub(crate) fn run(&mut self, any_node: &dyn AnyNode) {
         let Ok(state) = any_node.state() else { return };
+        let time = any_node.time(&state);
+        let now = time.shown;
         self.failed.retain(|_, time| now.abs_diff(*time) < DAY);
         let started = std::time::Instant::now();
-        let mut chores = due(&state, &any_node.fills(&state), now);
+        let mut chores = due(&state, &any_node.fills(&state), time);
         // Schedules that fail must not use up the time of the others.
         chores.sort_by_key(|chore| match chore {
             Chore::Take(_, name, _) => self.failed.get(name).copied(),
             _ => None,
         });
+        // Thousands of volumes may have a snapshot of the same name. Each name gets one event.
+        let mut ended = BTreeMap::<String, Vec<String>>::new();
         for chore in chores {
             match chore {
                 Chore::Delete(volume, name, why) => {
                     let subject = volume.name.clone();
-                    if let (Ok(()), Some((disk, fill))) = (delete(any_node, &state, volume, &name), why) {
-                        any_node.report(&subject, format!("snapshot {name} of volume {subject} was deleted early, because disk {disk} is {fill} % full"));
+                    match (delete(any_node, &state, volume, &name), why) {
+                        (Ok(()), Some((disk, fill))) => any_node.report(&subject, format!("snapshot {name} of volume {subject} was deleted early, because disk {disk} is {fill} % full")),
+                        (Ok(()), None) => ended.entry(name).or_default().push(subject),
+                        (Err(_), _) => {}
                     }
                 }
-                Chore::DeleteVolume(volume) => drop(any_node.delete_volume(&volume)),
+                Chore::DeleteVolume(volume) => {
+                    if any_node.delete_volume(&volume).is_ok() {
+                        any_node.report(
+                            &volume.name,
+                            format!(
+                                "the temporary clone {} was deleted, because its time is over",
+                                volume.name
+                            ),
+                        );
+                    }
+                }
                 // Snapshots that wait for disks must not hold up the next deletions.
                 Chore::Take(..) if started.elapsed() > 5 * CHORES_INTERVAL => {}
                 Chore::Take(_, name, _)
@@ -176,6 +224,13 @@ impl Chores {
                         .is_some_and(|time| now.abs_diff(*time) < RETRY_SECONDS) => {}
                 Chore::Take(kind, name, period) => self.take(any_node, &state, (kind, &name), period, now),
             }
+        }
+        for (name, volumes) in ended {
+            let names = some_of(&volumes).unwrap_or_default();
+            any_node.report(
+                &volumes[0],
+                format!("snapshot {name} was deleted, because its time is over. Volumes: {names}"),
+            );
         }
     }
 
@@ -228,7 +283,7 @@ mod tests {
     /// Does the chores of a time. Returns the snapshots that `v` has then.
     fn work(fixture: &mut Fixture, fill: u64, now: u64) -> Vec<String> {
         for _ in 0..3 {
-            for chore in due(&fixture.state, &[(Disk(DiskUuid(1)), fill)], now) {
+            for chore in due(&fixture.state, &[(Disk(DiskUuid(1)), fill)], Time::exactly(now)) {
                 match chore {
                     Chore::Take(_, name, period) => fixture
                         .take_for(&name, &scheduled_name(period, now), Keep::Scheduled(period))
@@ -307,9 +362,9 @@ mod tests {
         };
         let name = "m".to_owned();
         fixture.run(&Command::CreateVm { name, vm, epoch: 1 }).unwrap();
-        assert_eq!(due(&fixture.state, &[], MONDAY + 1), []);
+        assert_eq!(due(&fixture.state, &[], Time::exactly(MONDAY + 1)), []);
         assert_eq!(
-            due(&fixture.state, &[], MONDAY + 3600),
+            due(&fixture.state, &[], Time::exactly(MONDAY + 3600)),
             [Chore::Take(Kind::Vm, "m".into(), Period::Hourly)]
         );
     }
@@ -320,13 +375,55 @@ mod tests {
         for (name, until) in [("undo", 10), ("later", 20)] {
             fixture.take_for("v", name, Keep::Until(until)).unwrap();
         }
-        let next = |now| to_delete(&fixture.state.volumes["v"], Some("undo"), &[], now);
+        let next = |now| {
+            to_delete(
+                &fixture.state.volumes["v"],
+                (Some("undo"), false),
+                &[],
+                Time::exactly(now),
+            )
+        };
         assert_eq!([next(15), next(20)], [None, Some(("later", None))]);
     }
 
     #[test]
-    fn a_disk_that_fills_up_costs_expiring_snapshots_one_by_one_and_never_others() {
+    fn a_full_disk_costs_no_snapshot_before_its_promised_age_but_that_of_a_backup() {
         let mut fixture = Fixture::new();
+        let (volumes, daily) = (vec![named(&fixture.state, "v")], 7);
+        let schedule = Schedule {
+            daily,
+            ..Schedule::default()
+        };
+        fixture
+            .apply(SnapshotCommand::Schedule { volumes, schedule })
+            .unwrap();
+        for (name, keep) in [
+            ("daily", Keep::Scheduled(Period::Daily)),
+            ("month", Keep::Until(30 * DAY)),
+            ("backup-1", Keep::Until(30 * DAY)),
+        ] {
+            fixture.take_for("v", name, keep).unwrap();
+        }
+        let taken = fixture.state.volumes["v"].past.snapshot("daily").unwrap().time;
+        let deleted = |fixture: &Fixture, fill, now| {
+            let chores = due(&fixture.state, &[(Disk(DiskUuid(1)), fill)], Time::exactly(now));
+            chores.into_iter().find_map(|chore| match chore {
+                Chore::Delete(_, name, _) => Some(name),
+                _ => None,
+            })
+        };
+        assert_eq!(deleted(&fixture, FULL, taken + DAY).unwrap(), "backup-1");
+        fixture.delete("v", "backup-1");
+        fixture.sweep("v");
+        assert_eq!(deleted(&fixture, FULL, taken + 7 * DAY - 1), None);
+        assert_eq!(deleted(&fixture, CRITICAL - 1, taken + 8 * DAY), None);
+        assert_eq!(deleted(&fixture, CRITICAL, taken + 7 * DAY).unwrap(), "daily");
+    }
+
+    #[test]
+    fn with_the_setting_a_disk_that_fills_up_costs_expiring_snapshots_one_by_one_and_never_others() {
+        let mut fixture = Fixture::new();
+        fixture.state.storage.delete_snapshots_early = true;
         fixture.take("v", "mine").unwrap();
         for name in ["a", "b", "c", "d"] {
             fixture
@@ -343,7 +440,12 @@ mod tests {
         fixture.sweep("v");
         assert_eq!(work(&mut fixture, CRITICAL, 50), ["mine", "b", "c"]);
         let fills = [(Disk(DiskUuid(1)), FULL)];
-        let next = to_delete(&fixture.state.volumes["v"], None, &fills, 50);
+        let next = to_delete(
+            &fixture.state.volumes["v"],
+            (None, true),
+            &fills,
+            Time::exactly(50),
+        );
         assert_eq!(next.unwrap().0, "c", "a full disk does not wait for the sweep");
         assert_eq!(work(&mut fixture, FULL, 50), ["mine"]);
     }

@@ -98,7 +98,7 @@ impl Cutting {
         let command = SnapshotCommand::Cut {
             purpose: self.purpose,
             parts: self.volumes.into_iter().zip(&versions).map(part).collect(),
-            time: crate::clock::now(),
+            time: crate::clock::Time::now(&[]).latest,
             random: random(),
         };
         commit(Command::Snapshots(command))?.map_err(|refused| {

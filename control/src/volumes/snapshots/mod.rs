@@ -15,5 +15,5 @@ mod survey;
 pub(crate) use chores::{CHORES_INTERVAL, Chores};
 pub(crate) use cut::{Cutting, changing_owner};
 pub(crate) use requests::perform;
-pub(crate) use space::{check_fill, fills};
+pub(crate) use space::{check_fill, fills, fullest};
 pub(crate) use survey::Surveyed;

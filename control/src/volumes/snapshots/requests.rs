@@ -17,7 +17,6 @@ use unibody_state::{
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
 use super::survey::{changes, usage};
-use crate::clock::now;
 use crate::random::random;
 use crate::volumes::{AnyNode, Failed};
 
@@ -85,9 +84,9 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
     match &request.action {
         Action::List => return Ok(json!(list(any_node, &state, &volumes))),
         Action::Take(new) => {
-            let keep = new
-                .seconds
-                .map_or(Keep::Forever, |seconds| Keep::Until(now() + u64::from(seconds)));
+            let keep = new.seconds.map_or(Keep::Forever, |seconds| {
+                Keep::Until(end_of(any_node, &state, seconds.into()))
+            });
             take(any_node, &state, &volumes, &new.name, keep)?;
         }
         Action::Delete(name) => {
@@ -108,7 +107,7 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
                     state.check_volume_unprotected(&volume.name)?;
                 }
             }
-            if keeps_present {
+            if keeps_present && state.deletes_snapshots_early() {
                 // On a nearly full disk, the snapshot of the present state would be deleted at once.
                 let fills = any_node.fills(&state);
                 for Named { name, .. } in &volumes {
@@ -168,6 +167,11 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
         Action::DeleteVolume => any_node.delete_volume(&volumes[0])?,
     }
     Ok(Value::Null)
+}
+
+/// The end of a duration that begins now.
+fn end_of(any_node: &dyn AnyNode, state: &Arc<State>, seconds: u64) -> u64 {
+    any_node.time(state).latest + seconds
 }
 
 fn part<'a>(state: &'a State, volume: &Named, name: &str) -> Option<&'a Retained> {
@@ -319,7 +323,7 @@ fn clone(any_node: &dyn AnyNode, state: &Arc<State>, base: &Named, new: &NewClon
         state,
         std::slice::from_ref(base),
         &snapshot,
-        Keep::Until(now() + CLONING_SECONDS),
+        Keep::Until(end_of(any_node, state, CLONING_SECONDS)),
     )?;
     let cloned = clone_snapshot(any_node, base, &snapshot, new);
     // If this fails, the snapshot expires.
@@ -364,7 +368,9 @@ fn clone_snapshot(
             name: name.clone(),
             base: base.clone(),
             version,
-            until: new.seconds.map(|seconds| now() + u64::from(seconds)),
+            until: new
+                .seconds
+                .map(|seconds| end_of(any_node, &state, seconds.into())),
             instance: random(),
             chunks,
         });

@@ -8,7 +8,7 @@ use unibody_state::{CRITICAL_PERCENT, Disk, FULL_PERCENT, Refused, Volume};
 
 /// From this fill of a disk on, in percent, clones and snapshots that are kept for ever are refused.
 pub(super) const TIGHT: u64 = FULL_PERCENT;
-/// From this fill on all snapshots are refused, and those that expire are deleted, the oldest first.
+/// From this fill on all snapshots are refused, and those that may go early are deleted, the oldest first.
 pub(super) const CRITICAL: u64 = CRITICAL_PERCENT;
 /// From this fill on the newest are deleted first, because that lets the guest overwrite in place at once.
 pub(super) const FULL: u64 = 99;
@@ -25,7 +25,7 @@ pub(crate) fn fills<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<
 }
 
 /// The fullest disk with a replica or a column of the volume, if it has reached `limit`.
-pub(super) fn fullest(fills: &[(Disk, u64)], volume: &Volume, limit: u64) -> Option<(Disk, u64)> {
+pub(crate) fn fullest(fills: &[(Disk, u64)], volume: &Volume, limit: u64) -> Option<(Disk, u64)> {
     let reached = fills.iter().copied().filter(|&(_, fill)| fill >= limit);
     let used = reached.filter(|&(disk, _)| volume.is_on(|other| other == disk));
     used.max_by_key(|&(_, fill)| fill)

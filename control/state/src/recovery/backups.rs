@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Applied, FORMAT_WITH_ANCESTRY, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SNAPSHOTS, Refused, State,
-    check_limit, check_range, is_default, is_name,
+    Applied, FORMAT_WITH_ANCESTRY, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SAFE_DEFAULTS,
+    FORMAT_WITH_SNAPSHOTS, Refused, State, check_limit, check_range, is_default, is_name,
 };
 
 /// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
@@ -125,7 +125,8 @@ pub enum BackupCommand {
     Connect(BackupRepository),
     /// Removes the repository at this location, with its secrets and schedules.
     Disconnect(String),
-    /// Sets a schedule. One that keeps nothing is removed, and its VM becomes an exception to the repository's rule.
+    /// Sets a schedule. One that keeps nothing is removed. Its VM then inherits the repository's rule again, or becomes an exception
+    /// to the rule if it has had no schedule of its own.
     Schedule {
         /// What it backs up.
         job: BackupJob,
@@ -235,13 +236,17 @@ impl State {
                 }
             }
             BackupCommand::Schedule { job, keep, when } if keep.is_empty() && when.is_empty() => {
+                let inherits_again = self.format >= FORMAT_WITH_SAFE_DEFAULTS
+                    && position(job).is_some_and(|at| !self.backups.schedules[at].inherited);
                 let backups = Arc::make_mut(&mut self.backups);
                 backups.schedules.retain(|known| known.job != *job);
                 let rule = backups
                     .rules
                     .iter_mut()
                     .find(|rule| rule.location == job.location);
-                if let Some(rule) = rule.filter(|_| job.vm && self.vms.contains_key(&job.name)) {
+                if inherits_again {
+                    self.apply_backup_rules();
+                } else if let Some(rule) = rule.filter(|_| job.vm && self.vms.contains_key(&job.name)) {
                     rule.except.insert(job.name.clone());
                 }
             }

@@ -2,6 +2,7 @@
 //!
 //! * An owner reports the places in which it has found a block without a valid copy. They stay recorded until an operator
 //!   acknowledges them, or a backup is written over the volume.
+//! * A clone has the damage of its bases too, until it is mended or acknowledged itself.
 //! * The command that creates a volume for an import or a restore marks it as *unfinished*, and the job removes the mark. So a job that
 //!   is killed leaves no volume that looks whole.
 
@@ -10,8 +11,8 @@ use std::sync::Arc;
 use unibody_dataplane::mirror::Damage;
 
 use crate::{
-    Applied, BACKUP_PREFIX, Command, FORMAT_WITH_DAMAGE, Keep, Named, Refused, Retained, SalvageCommand,
-    State, Volume,
+    Applied, BACKUP_PREFIX, Command, DefinitionDigest, FORMAT_WITH_DAMAGE, FORMAT_WITH_SAFE_DEFAULTS, Keep,
+    Named, Refused, Retained, SalvageCommand, State, Volume,
 };
 
 /// Most places that are recorded for one volume.
@@ -41,6 +42,35 @@ impl Volume {
 }
 
 impl State {
+    /// A volume and its bases, nearest first, as far as their damage counts for the volume.
+    pub fn with_unmended_bases<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a Volume)> {
+        let mended_over = self
+            .volumes
+            .get(name)
+            .and_then(|volume| volume.salvage.mended_over);
+        let is_mended = mended_over.is_some() && mended_over == self.damage_of_bases(name);
+        self.with_bases(name).take(if is_mended { 1 } else { usize::MAX })
+    }
+
+    /// A digest of what the bases of a volume have lost, if they have.
+    fn damage_of_bases(&self, name: &str) -> Option<DefinitionDigest> {
+        let damaged = self
+            .with_bases(name)
+            .skip(1)
+            .filter(|(_, base)| base.is_damaged());
+        let all =
+            Vec::from_iter(damaged.map(|(_, base)| (base.id, &base.salvage.lost, &base.salvage.damaged)));
+        (!all.is_empty()).then(|| DefinitionDigest::of(&serde_json::json!(all).to_string()))
+    }
+
+    pub(crate) fn acknowledge_damage(&mut self, name: &str) -> Result<(), Refused> {
+        let of_bases = (self.damage_of_bases(name)).filter(|_| self.format >= FORMAT_WITH_SAFE_DEFAULTS);
+        let volume = self.volume_mut(name)?;
+        volume.forget_damage();
+        Arc::make_mut(&mut volume.salvage).mended_over = of_bases;
+        Ok(())
+    }
+
     /// The command that records what the owner of a volume has found, unless that is known or does not matter.
     pub fn record_of_damage(&self, name: &str, Damage { offset, snapshots }: Damage) -> Option<Command> {
         // A temporary clone stands for the snapshot that it reads, and is deleted soon.

@@ -60,6 +60,9 @@ pub struct Salvage {
     /// The first bytes of extents in which a block had no valid copy, see `damage`. Since format 24.
     #[serde(skip_serializing_if = "is_default")]
     pub damaged: BTreeSet<u64>,
+    /// A digest of the damage that its bases had when it was last mended, see `damage`. Since format 28.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mended_over: Option<crate::DefinitionDigest>,
     /// An import or a restore has not written all of it. Since format 24.
     #[serde(skip_serializing_if = "is_default")]
     pub unfinished: bool,
@@ -417,7 +420,7 @@ impl State {
             SalvageCommand::Date(time) => self.volume_mut(name)?.date_copies(*time),
             SalvageCommand::Serve { absent, salt } => self.serve_old_data(name, absent, *salt)?,
             SalvageCommand::Discard => self.discard_old_data(name)?,
-            SalvageCommand::Acknowledge => self.volume_mut(name)?.forget_damage(),
+            SalvageCommand::Acknowledge => self.acknowledge_damage(name)?,
             SalvageCommand::Damaged(offset) => self.record_damage(name, *offset)?,
             SalvageCommand::Finish => Arc::make_mut(&mut self.volume_mut(name)?.salvage).unfinished = false,
         }

@@ -119,9 +119,12 @@ impl State {
         })
     }
 
-    /// A volume of a point that has lost data, if there is one.
+    /// A volume of a point that has lost data, itself or in a base, if there is one.
     pub fn damaged_in<'a>(&self, point: &'a RecoveryPoint) -> Option<&'a String> {
-        let is_damaged = |name: &&String| self.volumes.get(*name).is_some_and(|volume| volume.is_damaged());
+        let is_damaged = |name: &&String| {
+            self.with_unmended_bases(name)
+                .any(|(_, volume)| volume.is_damaged())
+        };
         point.snapshots.keys().find(is_damaged)
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod placement;
 pub(crate) mod rename;
 pub(crate) mod replica_moves;
 pub(crate) mod replicas;
+pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod tables;
 pub(crate) mod verification;

@@ -66,7 +66,7 @@ pub struct Retained {
     pub doubtful: bool,
 }
 
-/// How long a snapshot is kept. All but the first kind are also deleted when a disk is nearly full.
+/// How long a snapshot is kept. A setting of the cluster lets all but the first kind go early when a disk is nearly full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keep {
@@ -265,6 +265,15 @@ impl State {
 }
 
 impl Period {
+    /// Its length.
+    pub fn seconds(self) -> u64 {
+        match self {
+            Self::Hourly => 3600,
+            Self::Daily => 24 * 3600,
+            Self::Weekly => 7 * 24 * 3600,
+        }
+    }
+
     /// The number of the hour, day or week that contains a time. Weeks begin on Monday, UTC.
     pub fn number(self, seconds: u64) -> u64 {
         const DAY: u64 = 24 * 3600;

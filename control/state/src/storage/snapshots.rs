@@ -14,13 +14,13 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::planted::{self, Bug};
 
 use crate::BACKUP_PREFIX;
-use crate::FORMAT_WITH_SNAPSHOTS;
 use crate::ids::{hex_u128, placement};
 use crate::storage::owners::GENERATIONS_END;
 use crate::{
     Applied, Command, FORMAT_WITH_VERIFICATION, Keep, Origin, Past, Point, Refused, Retained, Schedule,
     State, Volume, is_name,
 };
+use crate::{FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_SNAPSHOTS};
 
 /// Limit on the retained versions of a volume.
 pub const SNAPSHOTS_MAX: usize = 250;
@@ -30,7 +30,7 @@ const BACKUPS_SPARE: usize = 8;
 pub const SCHEDULED_MAX: u32 = 200;
 /// Limit on the bases of a clone: its base, the base of that one, and so on.
 pub const BASES_MAX: usize = 8;
-/// The name of the snapshot of what a restore has left.
+/// The name of the snapshot of what the last restore has left. Those of earlier restores have a number after it.
 pub const BEFORE_RESTORE: &str = "before-restore";
 /// How long that snapshot is kept, seconds.
 pub(crate) const BEFORE_RESTORE_SECONDS: u64 = 7 * 24 * 3600;
@@ -398,7 +398,7 @@ impl State {
             )
         } else if record.past.history().path(snapshot.version.version()).count() >= GAPS_MAX {
             format!(
-                "snapshot {name} of volume {volume} follows {GAPS_MAX} restores whose abandoned states are still kept: delete the snapshots that these restores have left behind, wait until their space is freed, and try again"
+                "snapshot {name} of volume {volume} follows {GAPS_MAX} restores whose abandoned states are still kept: delete the snapshots that these restores have left behind, wait until their space is freed, and try again. A restore with --discard leaves none"
             )
         } else if record.generation + 3 >= GENERATIONS_END {
             return Err(Refused::Generations(volume.clone()));
@@ -437,6 +437,7 @@ impl State {
             }
         }
         let instant = (time, parts.len().saturating_sub(1) as u32);
+        let earlier = self.name_for_earlier_restore(&volumes);
         for (part, n) in parts.iter().zip(0..) {
             let volume = self.volume_mut(&part.volume.name)?;
             match purpose {
@@ -448,7 +449,10 @@ impl State {
                         .expect("the snapshot was checked")
                         .version;
                     if *keeps_present {
-                        volume.unname(|retained| retained.name.as_deref() == Some(BEFORE_RESTORE));
+                        let all = Arc::make_mut(&mut volume.past).retained.iter_mut();
+                        for retained in all.filter(|one| one.name.as_deref() == Some(BEFORE_RESTORE)) {
+                            retained.name.clone_from(&earlier);
+                        }
                         volume.retain(
                             part.version,
                             BEFORE_RESTORE,
@@ -470,6 +474,17 @@ impl State {
             self.renew_generations(&volumes, name, random);
         }
         Ok(())
+    }
+
+    /// The name that [`BEFORE_RESTORE`] gets in these volumes at their next restore. Before format 28 it is deleted.
+    fn name_for_earlier_restore(&self, volumes: &[Named]) -> Option<String> {
+        let is_free = |name: &String| {
+            (volumes.iter()).all(|volume| self.volumes[&volume.name].past.snapshot(name).is_none())
+        };
+        let mut names = (1..).map(|number| format!("{BEFORE_RESTORE}-{number}"));
+        names
+            .find(is_free)
+            .filter(|_| self.format >= FORMAT_WITH_SAFE_DEFAULTS)
     }
 
     fn create_clone(

@@ -52,6 +52,26 @@ fn a_restore_ends_the_damage_only_of_the_volumes_that_it_has_written() {
 }
 
 #[test]
+fn a_recovery_point_has_the_damage_of_its_bases_until_it_is_mended() {
+    let mut fixture = Fixture::new();
+    fixture.take("v", "s").unwrap();
+    fixture.clone_of("v", "s", "w").unwrap();
+    fixture.take("w", "point").unwrap();
+    let point = RecoveryPoint {
+        snapshots: [("w".into(), "point".into())].into(),
+        ..RecoveryPoint::default()
+    };
+    for offset in [0, 1 << 16] {
+        assert!(fixture.state.is_ready(&point));
+        assert!(report(&mut fixture, "v", offset, Some("s")));
+        assert!(!fixture.state.is_ready(&point));
+        let mended = Command::Salvage(named(&fixture.state, "w"), SalvageCommand::Acknowledge);
+        fixture.run(&mended).unwrap();
+    }
+    assert!(fixture.state.is_ready(&point) && fixture.state.volumes["v"].is_damaged());
+}
+
+#[test]
 fn a_reader_of_an_expiring_snapshot_reports_damage_only_for_a_backup() {
     let mut fixture = Fixture::new();
     for (snapshot, is_recorded) in [("before-restore-1", false), ("backup-1", true)] {

@@ -59,11 +59,26 @@ fn a_branch_is_forgotten_only_after_a_sweep_that_began_without_its_views() {
 }
 
 #[test]
-fn limits_are_refused_with_what_to_do_and_restores_alone_never_reach_one() {
+fn each_restore_keeps_what_it_replaces() {
+    let mut fixture = Fixture::new();
+    fixture.take("v", "s").unwrap();
+    let replaced = [(); 3].map(|()| {
+        fixture.restore("v", "s", true).unwrap();
+        fixture.version("v", BEFORE_RESTORE)
+    });
+    let names = ["before-restore-1", "before-restore-2", BEFORE_RESTORE];
+    assert_eq!(names.map(|name| fixture.version("v", name)), replaced);
+    let nested = (0..=GAPS_MAX).try_for_each(|_| fixture.restore("v", BEFORE_RESTORE, true));
+    assert!(nested.unwrap_err().to_string().contains("--discard"));
+    fixture.state.check().unwrap();
+}
+
+#[test]
+fn limits_are_refused_with_what_to_do_and_restores_that_keep_nothing_never_reach_one() {
     let mut fixture = Fixture::new();
     for n in 0..3 * GAPS_MAX {
         fixture.take("v", &format!("s{n}")).unwrap();
-        fixture.restore("v", &format!("s{n}"), true).unwrap();
+        fixture.restore("v", &format!("s{n}"), false).unwrap();
         fixture.sweep("v");
     }
     let nested = (0..=GAPS_MAX).try_for_each(|n| {

@@ -37,7 +37,7 @@ pub(super) fn connect(target: &Target, name: &str, wanted: u64, size: u64) -> Re
     if size < wanted {
         target.resize_volume(name, wanted)?;
     }
-    let volume = image::connect(&target.local_socket(name)?)?;
+    let volume = image::connect(&target.socket_to_fill(name)?)?;
     ensure!(
         volume.capacity() == size.max(wanted),
         "the size of volume {name} is changing: try again"

@@ -236,7 +236,7 @@ fn fill(
     salvages: bool,
     caller: &Caller,
 ) -> Result<Vec<Range<u64>>> {
-    let mut volume = image::connect(&target.local_socket(name)?)?;
+    let mut volume = image::connect(&target.socket_to_fill(name)?)?;
     let count = disk.pieces.len() as u64;
     let (mut lost, mut damaged) = (disk.lost.clone(), BTreeSet::new());
     let salvage = |piece| index.salvage(files, &disk.path(piece), disk.len(piece));

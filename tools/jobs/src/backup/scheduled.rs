@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use anyhow::{Context, Result};
 use unibody_client::Target;
 use unibody_client::ancestry::Tree;
-use unibody_client::backups::MADE;
+use unibody_client::backups::{MADE, Tended};
 use unibody_client::calendar::{Calendar, Period};
 use unibody_state::{BackupJob, BackupSchedule};
 
@@ -23,39 +23,47 @@ const PRUNES: Period = Period::Seconds(3600);
 /// The first run of a day reads this percentage of the new backup, and of an older one.
 const SAMPLE_PERCENT: u8 = 1;
 
-/// Returns the backup, and whether [`prune_scheduled`] is needed because another program uses the repository.
-pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<(Stored, bool)> {
+/// Returns the backup, and what was done to the older ones.
+pub fn run_scheduled(job: &BackupJob, target: &Target, caller: &Caller) -> Result<(Stored, Tended)> {
     caller.needs_cleanup();
     let repository = open_known(target, &job.location, caller)?;
     let stored = store(target, &repository, job, (Occasion::Schedule, false), caller)?;
     // The operator may have asked for more backups meanwhile, or the VM may have become a standby.
     let schedules = target.backup_settings()?.schedules;
-    let is_unpruned = match schedules.iter().find(|now| now.job == *job && !now.paused) {
+    let tended = match schedules.iter().find(|now| now.job == *job && !now.paused) {
         Some(schedule) => tend(target, &repository, schedule, &stored.backup, caller)?,
-        None => false,
+        None => Tended::default(),
     };
-    Ok((stored, is_unpruned))
+    Ok((stored, tended))
 }
 
 /// Frees the space that runs of schedules have left, unless another program still uses the repository.
 pub fn prune_scheduled(location: &str, target: &Target, caller: &Caller) -> Result<()> {
     caller.needs_cleanup();
+    sure_time(target)?;
     let pruned = open_known(target, location, caller).and_then(|repository| repository.prune());
     pruned.map(drop).with_context(not_freed)
+}
+
+/// A wrong clock would take young backups for old ones, and the locks of running programs for abandoned ones.
+fn sure_time(target: &Target) -> Result<u64> {
+    let time = target.sure_time().with_context(not_freed)?;
+    time.context("the clock of the node is in doubt: see `unibody status`")
+        .with_context(not_freed)
 }
 
 fn not_freed() -> String {
     format!("{MADE} old ones keep their space")
 }
 
-/// Verifies and forgets the schedule's backups. Returns whether a prune had to be left out.
+/// Verifies and forgets the schedule's backups.
 fn tend(
     target: &Target,
     repository: &Repository,
     schedule: &BackupSchedule,
     new: &Backup,
     caller: &Caller,
-) -> Result<bool> {
+) -> Result<Tended> {
     let BackupJob { name, vm, .. } = &schedule.job;
     let site = tracking::site(target, Some(name)).with_context(not_freed)?;
     let catalog = tracking::catalog(repository, &site, name).with_context(not_freed)?;
@@ -65,7 +73,7 @@ fn tend(
         .named(name, *vm)
         .filter(|own| listed.is_some_and(|new| new.ancestry.subject == own.id))
     else {
-        return Ok(false);
+        return Ok(Tended::default());
     };
     let tree = Tree::of(&catalog.listed, &subject.id);
     let own = tree.own(&site, subject, listed, &tracking::fresh(&site));
@@ -80,7 +88,11 @@ fn tend(
         .iter()
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
     // The new backup stays, whatever the clocks have said.
-    let kept = Vec::from_iter(judged.map(|(backup, is_kept)| is_kept || backup.id == new.id));
+    let mut kept = Vec::from_iter(judged.map(|(backup, is_kept)| is_kept || backup.id == new.id));
+    let now = sure_time(target)?;
+    for (kept, &[time, next]) in kept.iter_mut().zip(times.array_windows()) {
+        *kept |= calendar.is_promised((time, next), schedule.keep, now);
+    }
     let others = (backups.iter().zip(&kept)).filter(|(backup, is_kept)| **is_kept && backup.id != new.id);
     let others = Vec::from_iter(others.map(|(backup, _)| (*backup).clone()));
     let check = |backups: &[Backup], percent| {
@@ -102,16 +114,17 @@ fn tend(
         // The new backup may share the damage, so this run is repeated.
         check(&sample, SAMPLE_PERCENT).context("a sample of the repository has failed its check")?;
     }
-    let has_forgotten = forget(repository, &backups, kept).with_context(not_freed)?;
+    let forgotten = forget(repository, &backups, kept).with_context(not_freed)?;
     let prunes = match schedule.when.every {
         Some(_) => is_first_of(PRUNES, &calendar, &times),
-        None => has_forgotten,
+        None => forgotten > 0,
     };
-    Ok(prunes && repository.prune().with_context(not_freed)?.is_some())
+    let unpruned = prunes && repository.prune().with_context(not_freed)?.is_some();
+    Ok(Tended { forgotten, unpruned })
 }
 
-/// Forgets the backups that are not kept, unless one is the last with data that a later one lacks. Returns whether there were any.
-fn forget(repository: &Repository, backups: &[&Backup], mut kept: Vec<bool>) -> Result<bool> {
+/// Forgets the backups that are not kept, unless one is the last with data that a later one lacks. Returns their number.
+fn forget(repository: &Repository, backups: &[&Backup], mut kept: Vec<bool>) -> Result<usize> {
     if kept.contains(&false) && backups.iter().any(|backup| backup.label.lost_bytes > 0) {
         let index = repository.index()?;
         let lacks = backups.iter().map(|backup| match backup.label.lost_bytes {
@@ -126,7 +139,7 @@ fn forget(repository: &Repository, backups: &[&Backup], mut kept: Vec<bool>) -> 
             .zip(kept)
             .filter_map(|(backup, is_kept)| (!is_kept).then_some(*backup)),
     );
-    repository.forget(&old).map(|()| !old.is_empty())
+    repository.forget(&old).map(|()| old.len())
 }
 
 /// Whether the last backup follows one of another period.

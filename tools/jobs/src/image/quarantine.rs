@@ -58,7 +58,7 @@ impl Drop for Temporary {
 /// Connects to a volume once this node serves it with at least this size. Its last user may just have left.
 fn connect(target: &Target, name: &str, size: u64, caller: &Caller) -> Result<Client> {
     let attempt = || {
-        let volume = Client::connect(&target.local_socket(name)?, TAKE, nbd::DATA_MAX as usize)?;
+        let volume = Client::connect(&target.socket_to_fill(name)?, TAKE, nbd::DATA_MAX as usize)?;
         ensure!(
             volume.capacity() >= size,
             "volume {name} is too small: see `unibody status`"

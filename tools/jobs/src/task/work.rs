@@ -5,7 +5,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unibody_client::Target;
-use unibody_client::backups::UNPRUNED;
 use unibody_client::layout::Scheme;
 use unibody_client::tasks::runner::{Assignment, Preview};
 use unibody_client::tasks::{BackupChoice, Drilling, Importing, Restoring, Source, VmCreation, Work};
@@ -83,8 +82,8 @@ pub(super) fn run(
             Value::Null
         }
         Work::ScheduledBackup(order) => {
-            let (stored, is_unpruned) = backup::run_scheduled(&order.job, target, caller)?;
-            json!({ "backup": stored.backup, "read": stored.read, UNPRUNED: is_unpruned })
+            let (stored, tended) = backup::run_scheduled(&order.job, target, caller)?;
+            json!({ "backup": stored.backup, "read": stored.read, "forgotten": tended.forgotten, "unpruned": tended.unpruned })
         }
         Work::Restore(new) => restore(new, target, caller)?,
         Work::VerifyBackups(BackupChoice {
@@ -287,7 +286,7 @@ fn import(new: Importing, quarantine: &Quarantine, target: &Target, caller: &Cal
             name: new.name,
             from: String::new(),
             format,
-            mirror: new.mirror.unwrap_or(2),
+            mirror: new.mirror,
         };
         return Ok(json!(job.run_from(from, target, caller)?));
     }

@@ -15,7 +15,7 @@ use super::homes::Homes;
 use crate::caller::Caller;
 use crate::image::{Format, Import, Origin};
 use crate::space::{Data, Space};
-use crate::volumes::{default_code, explain_layout, fill};
+use crate::volumes::{default_code, default_copies, explain_layout, fill};
 use crate::worker::VARIABLES_BYTES;
 
 /// Room in a definition for the UUID that the cluster adds, bytes.
@@ -154,7 +154,9 @@ impl<'a> NewVm<'a> {
         caller: &'a Caller,
     ) -> Self {
         let code = layout.code.map_or_else(|| default_code(target), |code| code.0);
-        let copies = mirror.or(code.map(|scheme| scheme.copies())).unwrap_or(2);
+        let copies = mirror
+            .or(code.map(|scheme| scheme.copies()))
+            .unwrap_or_else(|| default_copies(target));
         NewVm {
             spec,
             mirror,

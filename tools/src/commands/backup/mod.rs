@@ -14,7 +14,6 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Target;
-use unibody_client::backups::UNPRUNED;
 use unibody_client::guest_files::FileSource;
 use unibody_client::text::{read_file, size};
 use unibody_jobs::backup::{
@@ -459,9 +458,6 @@ fn scheduled(target: &Target, only_prunes: bool, caller: &Caller) -> Result<()> 
     if only_prunes {
         return prune_scheduled(&schedule.job.location, target, caller);
     }
-    let (_, is_unpruned) = run_scheduled(&schedule.job, target, caller)?;
-    if is_unpruned {
-        writeln!(std::io::stdout(), "{UNPRUNED}")?;
-    }
-    Ok(())
+    let (_, tended) = run_scheduled(&schedule.job, target, caller)?;
+    Ok(writeln!(std::io::stdout(), "{}", serde_json::json!(tended))?)
 }

@@ -222,7 +222,12 @@ impl ScheduleArgs {
         );
         // The VM or volume may be gone.
         let vm = old.schedules.iter().any(|old| old.job.vm);
-        let mut ended = old.schedules.into_iter().filter(|old| old.job.vm == vm);
+        // While it has a schedule of its own, those that it inherits for other repositories stay.
+        let has_own = old.schedules.iter().any(|old| old.job.vm == vm && !old.inherited);
+        let mut ended = old
+            .schedules
+            .into_iter()
+            .filter(|old| old.job.vm == vm && old.inherited != has_own);
         ended.try_for_each(|old| target.schedule_backups(old.job, Retention::default(), Timing::default()))
     }
 }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod disks;
+mod machines;
 mod nodes;
 mod recoveries;
 mod volumes;
@@ -77,6 +78,9 @@ pub(super) const STEPS: &[Step] = steps! {
     nodes::maintenance, Healthy, several_nodes;
     nodes::drain_and_keep, Healthy, several_nodes;
     nodes::replace_node, Healthy, several_nodes;
+    machines::slow_system_disk, Healthy, cluster;
+    machines::slow_links, Healthy, several_nodes;
+    machines::wrong_clock, Healthy, any;
     recoveries::destroy_disk, Healthy, any;
     recoveries::destroy_two_disks, Healthy, any;
     recoveries::salvage, Healthy, any;

@@ -173,7 +173,7 @@ fn a_scheduled_run_beside_another_leaves_its_packs_alone_and_asks_for_a_prune() 
     let said = says(&["backup", "scheduled"]);
     other.kill().unwrap();
     other.wait().unwrap();
-    assert_eq!(said.trim(), unibody_client::backups::UNPRUNED);
+    assert!(said.contains(r#""unpruned":true"#), "{said}");
     assert!(scene.files("index").len() == 1 && scene.data_bytes() > 2 * MIB);
     says(&["backup", "scheduled", "--prune"]);
     assert!(scene.data_bytes() < MIB);

@@ -170,8 +170,12 @@ export const acknowledgeAction = ({ key, title, acknowledged, severity }: Api['C
 });
 
 export const BALANCING = { on: 'Migrate VMs off busy nodes', advise: 'Only advise, in the events', off: 'Off' };
+export const FULL_DISKS = {
+  off: 'Snapshots are kept for their time, and overwrites wait',
+  on: 'Scheduled and expiring snapshots are deleted early',
+};
 
-export function settingActions(present: { delay?: number; timeout?: number; balance?: string; code?: string }) {
+export function settingActions(present: { delay?: number; timeout?: number; balance?: string; code?: string; storage?: Api['StorageSettings'] }) {
   const setting = (what: string, field: Omit<Field, 'key'>, step: (value: string) => Step): Action => ({
     label: 'Change',
     title: `Change ${what}`,
@@ -202,9 +206,35 @@ export function settingActions(present: { delay?: number; timeout?: number; bala
           balance: value as Api['Balancing'],
         }),
     ),
+    copies: setting(
+      'the copies of new volumes',
+      {
+        label: 'Copies',
+        choices: [['auto', '3 from 12 disks in four failure domains on, otherwise 2'], '1', '2', '3'],
+        value: String(present.storage?.copies ?? 'auto'),
+      },
+      (value) =>
+        call<'StorageSettings'>(['cluster', 'set', '--copies', value], 'PUT', '/v1/settings/storage', {
+          ...present.storage,
+          copies: value === 'auto' ? null : Number(value),
+        }),
+    ),
+    early: setting(
+      'what happens to snapshots on full disks',
+      {
+        label: 'On full disks',
+        choices: Object.entries(FULL_DISKS),
+        value: present.storage?.delete_snapshots_early ? 'on' : 'off',
+      },
+      (value) =>
+        call<'StorageSettings'>(['cluster', 'set', '--delete-snapshots-early', value], 'PUT', '/v1/settings/storage', {
+          ...present.storage,
+          delete_snapshots_early: value === 'on',
+        }),
+    ),
     code: setting(
       'the redundancy of new volumes',
-      { label: 'Redundancy', choices: [['off', '2 copies'], ...CODES], value: present.code },
+      { label: 'Redundancy', choices: [['off', 'Copies'], ...CODES], value: present.code },
       (value) =>
         call<'DefaultCode'>(['cluster', 'set', '--code', value], 'PUT', '/v1/settings/code', {
           code: value as Api['Code'],

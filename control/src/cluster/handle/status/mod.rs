@@ -79,9 +79,13 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
     status.warnings.extend(warnings::firmwares(state, &reported));
     let volumes = status.volumes.iter().map(|one| &one.volume);
     status.warnings.extend(conditions::backlog_warnings(volumes));
-    let others = [conditions::of_standbys(&status), conditions::of_shutdown(&status)]
-        .into_iter()
-        .flatten();
+    let others = [
+        conditions::of_waiting(&status, state),
+        conditions::of_standbys(&status),
+        conditions::of_shutdown(&status),
+    ]
+    .into_iter()
+    .flatten();
     status
         .warnings
         .extend(others.map(|one| format!("{}. {}", one.title, one.text)));
@@ -103,6 +107,13 @@ pub(crate) fn nodes(state: &State, raft: &raft::Status, reported: &Reported) -> 
         id if raft.learners.contains(id) => "learner",
         _ => "none",
     };
+    let times = Vec::from_iter(reported.values().filter_map(|status| status.time));
+    let notices = |status: &NodeStatus| {
+        let clock = status
+            .time
+            .and_then(|own| crate::clock::difference_notice(own, &times));
+        status.notices.iter().cloned().chain(clock).collect()
+    };
     let summary = |(id, node): (&NodeId, &Node)| NodeSummary {
         name: node.name.clone(),
         id: id.0,
@@ -116,10 +127,7 @@ pub(crate) fn nodes(state: &State, raft: &raft::Status, reported: &Reported) -> 
         witness: node.witness,
         memory: node.memory_for_vms(),
         memory_free: state.memory_free(*id),
-        notices: reported
-            .get(id)
-            .map(|status| status.notices.clone())
-            .unwrap_or_default(),
+        notices: reported.get(id).map(notices).unwrap_or_default(),
     };
     let mut nodes: Vec<_> = state.nodes.iter().map(summary).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -183,6 +191,7 @@ fn with_warnings(state: &State, reported: &Reported, mut disks: Vec<DiskSummary>
         for summary in disks.iter_mut().filter(|summary| summary.disk.uuid == uuid) {
             summary.stuck |= is_stuck;
             summary.warning = match record.slow {
+                true if summary.disk.is_failing() => Some(FAILING.into()),
                 true => Some(SLOW.into()),
                 false => warning(*disk, &summary.disk),
             };
@@ -194,6 +203,9 @@ fn with_warnings(state: &State, reported: &Reported, mut disks: Vec<DiskSummary>
 /// The warning for a disk that is being emptied because it is slow.
 const SLOW: &str = "it was many times slower than the other disks, so its data moves to them. Find out why, remove it with `unibody disk \
                     remove`, and add another one, or the same, with `unibody disk add`";
+
+/// The warning for a disk that is being emptied because it reports that it is failing.
+const FAILING: &str = "it reports that it is failing, so its data moves to the other disks. Replace it with `unibody disk replace`";
 
 /// The warning for a disk that is nearly full.
 fn warning(disk: Disk, status: &DiskStatus) -> Option<String> {

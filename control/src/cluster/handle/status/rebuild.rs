@@ -12,9 +12,7 @@ use unibody_state::{Disk, ReplicaState, State};
 use crate::cluster::handle::ask::Reported;
 use crate::cluster::leader::out_for;
 use crate::failure::name_of;
-
-/// From so many disks on, two copies are worth a notice.
-const MANY_DISKS: usize = 12;
+use crate::volumes::layout::MANY_DISKS;
 
 pub(super) fn status(state: &State, reported: &Reported, disks: &[DiskSummary]) -> Option<RebuildStatus> {
     let out_of_service = |(&disk, _)| {

@@ -99,6 +99,7 @@ fn vms_inherit_a_rule_from_their_definition_until_their_deletion() {
         (delete("a"), "b3 c5"),
         (define("a"), "a5 b3 c5"),
         (delete("c"), "a5 b3"),
+        (own("b", 0), "a5 b5"),
         (own("b", 0), "a5"),
         (rule(5, &["a"]), "b5"),
         (own("a", 2), "a2 b5"),

@@ -2,7 +2,7 @@
 
 import { certificateActions } from '../../actions/access';
 import { recoveryActions } from '../../actions/recovery';
-import { BALANCING, newReceiverAction, receiverActions, settingActions } from '../../actions/settings';
+import { BALANCING, FULL_DISKS, newReceiverAction, receiverActions, settingActions } from '../../actions/settings';
 import { useGet } from '../../api/client';
 import { ago, capital, count, date } from '../../format';
 import { ActionButton } from '../../forms/menu';
@@ -145,10 +145,11 @@ function Recovery() {
 export function ClusterSettings() {
   const settings = useGet<Api['Settings']>('/v1/settings');
   const code = useGet<Api['DefaultCode']>('/v1/settings/code').data?.code;
+  const storage = useGet<Api['Storage']>('/v1/settings/storage').data;
   const advice = useGet<Api['Advice']>('/v1/balance').data;
   if (!settings.data) return <Loading error={settings.error} />;
   const timeout = settings.data.vm_timeout;
-  const actions = settingActions({ timeout, code, balance: advice?.balance });
+  const actions = settingActions({ timeout, code, storage: storage?.settings, balance: advice?.balance });
   return (
     <>
       <Card flush title="Cluster">
@@ -159,9 +160,19 @@ export function ClusterSettings() {
           <ActionButton action={actions.timeout} />
         </Item>
         {code && (
-          <Item title="Redundancy of new volumes" text={code === 'off' ? '2 copies' : `Erasure code ${code}`}>
+          <Item title="Redundancy of new volumes" text={code === 'off' ? 'Copies' : `Erasure code ${code}`}>
             <ActionButton action={actions.code} />
           </Item>
+        )}
+        {storage && (
+          <>
+            <Item title="Copies of new volumes" text={count(storage.new_copies, 'copy', 'copies')}>
+              <ActionButton action={actions.copies} />
+            </Item>
+            <Item title="Snapshots on full disks" text={FULL_DISKS[storage.settings.delete_snapshots_early ? 'on' : 'off']}>
+              <ActionButton action={actions.early} />
+            </Item>
+          </>
         )}
         {advice && (
           <Item
