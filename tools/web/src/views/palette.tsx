@@ -9,7 +9,7 @@ import { newReceiverAction } from '../actions/settings';
 import { drillAction } from '../actions/tasks';
 import { vmActions } from '../actions/vms';
 import { storageActions, volumeActions } from '../actions/volumes';
-import { capital, matcher, sum, url, words } from '../format';
+import { capital, compareNames, matcher, sum, url, words } from '../format';
 import { openAction } from '../forms/form';
 import { go } from '../router';
 import { images, may, networks, nodes, vms, volumes } from '../state';
@@ -56,12 +56,15 @@ function search(query: string) {
     best(volumes.value.concat(images.value)),
   ];
   const matches = matcher(query);
-  const tags = [...new Set(vms.value.flatMap((vm) => vm.tags ?? []))].sort();
+  // The shortest is first, so that a tag that is typed in full comes before those that contain it.
+  const tags = [...new Set(vms.value.flatMap((vm) => vm.tags ?? []))].sort(
+    (a, b) => a.length - b.length || compareNames(a, b),
+  );
   const tagged = vms.value.filter((vm) => !someVms.includes(vm) && vm.tags?.some(matches));
   return [
     PLACES.map(([path, label]) => link(label, 'View', `#/${path}`)),
     someVms.map(({ name }) => link(name, 'VM', url`#/vms/${name}`)),
-    tags.map((tag) => link(tag, 'Tag', url`#/vms?q=${tag}`)),
+    tags.map((tag) => link(tag, 'Tag', url`#/vms?q=tag:${tag}`)),
     tagged.map(({ name, tags }) => link(name, `VM · ${tags?.join(', ')}`, url`#/vms/${name}`)),
     someNodes.map(({ name }) => link(name, 'Node', url`#/nodes/${name}`)),
     someVolumes.map(({ name, past }) => link(name, past?.image ? 'Image' : 'Volume', url`#/volumes/${name}`)),

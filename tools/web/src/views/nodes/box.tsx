@@ -115,7 +115,7 @@ export function NodeBox({ node }: { node: Host }) {
               {here.slice(0, VMS_SHOWN).map((vm) => (
                 <LinkTo key={vm.name} list="vms" name={vm.name} />
               ))}
-              {here.length > VMS_SHOWN && <a href={url`#/vms?q=${node.name}`}>{here.length - VMS_SHOWN} more</a>}
+              {here.length > VMS_SHOWN && <a href={url`#/vms?q=node:${node.name}`}>{here.length - VMS_SHOWN} more</a>}
               {!here.length && <small>No VM runs here.</small>}
             </div>
           </>

@@ -1,18 +1,20 @@
 // All VMs, with actions for a selection.
 
 import { useMemo, useState } from 'preact/hooks';
+import { namesOf } from '../../actions/parts';
 import { selectionActions } from '../../actions/selection';
 import { vmActions } from '../../actions/vms';
 import { useBackups } from '../../api/backups';
-import { bytes, cores, count, figure, matcher } from '../../format';
+import { bytes, cores, count, figure } from '../../format';
 import { ActionButton, Menu, menuColumn } from '../../forms/menu';
 import { OpenTasks } from '../../forms/open-tasks';
 import { parameter } from '../../router';
-import { loadOf, may, vms } from '../../state';
+import { loadOf, may, nodes, vms } from '../../state';
 import type { Api, Vm } from '../../types';
 import { Card, Empty, Filter, Page, UrlSwitch } from '../../ui/layout';
 import { Badge, LinkTo, When } from '../../ui/marks';
 import { type Column, Table } from '../../ui/table';
+import { addressesOf, filterVms } from './filter';
 
 export const NewVmLink = () =>
   may('operator') ? (
@@ -31,8 +33,6 @@ export const VmBadge = ({ vm }: { vm: Vm }) =>
   ) : (
     <Badge state={vm.moving ? 'migrating' : vm.restoring ? 'restoring' : vm.standby ? 'standby' : vm.state} />
   );
-const addressesOf = (vm: Vm) =>
-  (vm.nics ?? []).flatMap((nic) => nic.address ?? nic.ip ?? nic.reported ?? []).join(', ');
 export const iopsOf = (load?: Api['Load']) => (load ? load.reads + load.writes : 0);
 const STATES = [
   ['', 'All'],
@@ -79,7 +79,7 @@ function useColumns(): Column<Vm>[] {
       cell: (vm) => vm.state !== 'stopped' && vm.node,
       sort: (vm) => vm.node ?? '',
     },
-    { title: 'Addresses', width: 140, from: 950, cell: addressesOf },
+    { title: 'Addresses', width: 140, from: 950, cell: (vm) => addressesOf(vm).join(', ') },
     {
       title: 'CPU load',
       width: 110,
@@ -124,11 +124,10 @@ function useColumns(): Column<Vm>[] {
 
 export function VmList() {
   const [picked, setPicked] = useState(new Set<string>());
-  const [matches, state] = [matcher(parameter('q')), parameter('state')];
-  const rows = vms.value.filter(
-    (vm) =>
-      (!state || state === (['running', 'stopped'].includes(vm.state) ? vm.state : 'other')) &&
-      matches(`${vm.name} ${vm.node ?? ''} ${addressesOf(vm)} ${vm.tags ?? ''}`),
+  const state = parameter('state');
+  const { found, explanation } = filterVms(parameter('q'), vms.value, namesOf(nodes.value));
+  const rows = found.filter(
+    (vm) => !state || state === (['running', 'stopped'].includes(vm.state) ? vm.state : 'other'),
   );
   // What a filter hides is not acted on.
   const selection = rows.filter((vm) => picked.has(vm.name));
@@ -170,6 +169,7 @@ export function VmList() {
                 <ActionButton key={action.label} action={action} />
               ))}
               {selection.length > 0 && <Menu of="the selection" actions={() => rarer} />}
+              {explanation && <small class="explanation">{explanation}</small>}
             </div>
             <Table label="VMs" rows={rows} columns={columns} id={(vm) => vm.name} />
           </>
