@@ -2,6 +2,7 @@
 
 import { batch, computed, signal } from '@preact/signals';
 import { bytes, compareNames } from './format';
+import { identify, type VmIdentity } from './identity';
 import type { Api, Disk, Role, Task, Vm, Volume } from './types';
 
 export const me = signal<Api['UserSummary'] | undefined>(undefined);
@@ -10,6 +11,7 @@ export const live = signal<Api['Live'] | undefined>(undefined);
 export const isOld = signal(false);
 export const vms = signal<Vm[]>([]);
 export const allVolumes = signal<Volume[]>([]);
+export const vmIdentities = signal(new Map<string, VmIdentity>());
 /** The newest first. */
 export const tasks = signal<Task[]>([]);
 export const backupSettings = signal<Api['BackupSettings'] | undefined>(undefined);
@@ -17,6 +19,7 @@ export const backupSettings = signal<Api['BackupSettings'] | undefined>(undefine
 export const healRates = signal(new Map<string, number>());
 
 export const hasData = computed(() => !!live.value);
+export const volumesByName = computed(() => new Map(allVolumes.value.map((volume) => [volume.name, volume])));
 export const nodes = computed(() => (live.value?.status.nodes ?? []).toSorted((a, b) => compareNames(a.name, b.name)));
 export const disks = computed(() => live.value?.status.disks ?? []);
 export const networks = computed(() => live.value?.status.networks ?? []);
@@ -89,8 +92,11 @@ export function applyUpdate(update: Api['Live']) {
   const byName = (a: { name: string }, b: { name: string }) => compareNames(a.name, b.name);
   batch(() => {
     if (live.value && update.time_ms > live.value.time_ms) measureHealing(live.value, update);
+    const [oldVms, oldVolumes] = [vms.value, allVolumes.value];
     vms.value = merge<Vm>(vms.value, update.vms, update, 'vm/', nameOf, byName);
     allVolumes.value = merge<Volume>(allVolumes.value, update.volumes, update, 'volume/', nameOf, byName);
+    if (vms.value !== oldVms || allVolumes.value !== oldVolumes)
+      vmIdentities.value = identify(vmIdentities.value, vms.value, volumesByName.value);
     tasks.value = merge(
       tasks.value,
       update.tasks,

@@ -8,6 +8,7 @@ import type { Api, Role } from '../types';
 import { Copyable } from '../ui/copyable';
 import { QrCode } from '../ui/qr';
 import { type Action, call, type Field, flag, table, type Values } from './action';
+import { guarded, stillListed } from './guards';
 import { NAME } from './parts';
 
 const role = 'admin';
@@ -120,7 +121,11 @@ export const accessActions = () =>
 export function userActions(user: Api['UserSummary']) {
   const { name } = user;
   const path = url`/v1/users/${name}`;
-  return table({
+  // Users have no number, but a new one has another invitation until they accept it.
+  const isListed = stillListed<Api['UserSummary'][]>(`The user ${name}`, '/v1/users', (all) =>
+    all.some((one) => one.name === name && (!one.invited_until || one.invited_until === user.invited_until)),
+  );
+  return guarded(isListed, {
     role: {
       label: 'Change role',
       title: `Change the role of ${name}`,
@@ -150,10 +155,13 @@ export function userActions(user: Api['UserSummary']) {
   });
 }
 
-export const revokeAction = (name: string): Action => ({
+export const revokeAction = ({ name, ...token }: Api['TokenSummary']): Action => ({
   label: 'Delete',
   title: `Delete the token ${name}`,
   role,
+  ...stillListed<Api['TokenSummary'][]>(`The token ${name}`, '/v1/tokens', (all) =>
+    all.some((one) => one.name === name && one.role === token.role && one.until === token.until),
+  ),
   danger: true,
   text: 'Programs that use it are refused from now on.',
   plan: () => call(['token', 'delete', name], 'DELETE', url`/v1/tokens/${name}`),

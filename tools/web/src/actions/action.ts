@@ -64,6 +64,10 @@ export interface Action {
   note?: (values: Values) => ComponentChildren;
   /** Why these values cannot be sent. */
   problem?: (values: Values) => string | false;
+  /** Why the live state no longer has what the user chose. The form then sends nothing. */
+  outdated?: (values: Values) => string | false;
+  /** The same, but it asks the node just before the first request. */
+  recheck?: (values: Values) => Promise<string | false>;
   danger?: boolean;
   /** What has to be typed, because data is destroyed. */
   confirm?: string;

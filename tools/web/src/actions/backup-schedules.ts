@@ -3,6 +3,7 @@
 import { capital, KEPT, words } from '../format';
 import type { Api, Subject } from '../types';
 import { type Action, call, type Field, flag, type Values } from './action';
+import { sameSubject } from './guards';
 import { repositoryField } from './parts';
 
 type Policy = { keep: Api['Retention']; when?: Api['Timing'] };
@@ -85,6 +86,7 @@ export const backupScheduleAction = (of: Subject, old?: Api['BackupSchedule']): 
   label: 'Schedule backups',
   title: `Schedule backups of ${of.name}`,
   role: 'admin',
+  ...sameSubject(of),
   text: `${old?.inherited ? 'This overrides the schedule for all VMs. ' : ''}${ENDING}`,
   fields: fields(old?.job.location, old),
   plan: (v) =>

@@ -16,6 +16,7 @@ import {
   UNSEEN,
   type Values,
 } from './action';
+import { guarded, same } from './guards';
 import { NAME } from './parts';
 
 const role = 'admin';
@@ -38,7 +39,7 @@ export function nodeActions(node: Host) {
       on,
       live_only: !!v.live,
     });
-  return table({
+  return guarded(same('node', [name]), {
     maintain: {
       label: 'Begin maintenance',
       title: `Begin the maintenance of ${name}`,
@@ -120,6 +121,7 @@ export const addDiskAction = (node: Host, devices: Api['Device'][] = []): Action
   label: 'Add disk',
   title: `Add a disk to ${node.name}`,
   role,
+  ...same('node', [node.name]),
   applies: node.alive && !node.witness,
   text: 'It is formatted, and data spreads to it. A device that has any data is refused.',
   fields: [
@@ -300,7 +302,7 @@ export const newNetworkAction = (): Action => ({
 });
 
 export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
-  table({
+  guarded(same('network', [name]), {
     edit: {
       label: 'Change',
       title: `Change the network ${name}`,

@@ -4,6 +4,7 @@ import { bytes, capital, date, scheduleText, url, words } from '../format';
 import { vms, volumes } from '../state';
 import type { Api, Backup, Subject } from '../types';
 import { type Action, call, type Field, flag, isVm, job, numberOf, table, type Values } from './action';
+import { allOf, guarded, same, sameSubject, stillListed } from './guards';
 import { addressesOf, isBridged, layoutFields, layoutOf, NAME, namesOf, repositoryField } from './parts';
 
 const role = 'operator';
@@ -41,7 +42,7 @@ const KEEPING =
   'One is taken in each period that keeps any, and older ones are deleted. Set all to zero to remove the schedule.';
 
 export const historyActions = (of: Subject, schedule: Api['Schedule'] = {}) =>
-  table({
+  guarded(sameSubject(of), {
     snapshot: {
       label: 'Create snapshot',
       title: `Create a snapshot of ${of.name}`,
@@ -81,6 +82,7 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
   label: 'Clone',
   title: `Clone ${name}${snapshot ? ` as of ${snapshot}` : ''}`,
   role,
+  ...same(kind, [name]),
   text: 'A clone is ready at once, and takes space only for what it changes.',
   fields: [
     { key: 'names', label: 'Name of the clone', value: `${name}-copy`, hint: 'Several names make several clones.' },
@@ -139,9 +141,12 @@ const browse = ({ kind, name }: Subject, at: string, repository = ''): Action =>
   plan: () => [],
 });
 
-export function snapshotActions(of: Subject, snapshot: string) {
+export function snapshotActions(of: Subject, { name: snapshot, time }: Api['SnapshotSummary']) {
   const path = snapshotsPath(of) + url`/${snapshot}`;
-  return table({
+  const isListed = stillListed<Api['SnapshotList']>(`The snapshot ${snapshot}`, snapshotsPath(of), (list) =>
+    list.snapshots.some((one) => one.name === snapshot && one.time === time),
+  );
+  return guarded(allOf(sameSubject(of), isListed), {
     restore: {
       label: 'Restore',
       title: `Restore ${of.name} to ${snapshot}`,
@@ -186,6 +191,7 @@ export function backupActions({ name, id, vm, repository, time, belongs_to, lost
       title: `Restore a backup over ${belongs_to ?? name}`,
       role,
       applies: vm && !lost_bytes,
+      ...same('vm', (v) => [belongs_to ?? v.vm]),
       fields: [
         { key: 'vm', label: 'The VM to overwrite', choices: ['', ...namesOf(vms.value)], when: () => !belongs_to },
         { key: 'force', label: 'Also if the backup is of another site’s copy', type: 'check' },
@@ -246,6 +252,7 @@ export const repositoryActions = (repository: string) =>
       title: 'Declare this site’s copy of a VM the real one',
       role: 'admin',
       danger: true,
+      ...same('vm', (v) => [v.name]),
       text: 'It is backed up, and replaces all other copies: standbys follow it, and its schedule forgets earlier backups. What was written to other copies is given up. Make sure that none is in use.',
       fields: [{ key: 'name', label: 'VM', choices: namesOf(vms.value) }],
       plan: (v) =>

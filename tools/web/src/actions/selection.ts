@@ -5,6 +5,7 @@ import { FORMAT_WITH_GUESTS, hasFormat } from '../state';
 import type { Api, Vm } from '../types';
 import { type Action, type Step, table, type Values } from './action';
 import { backupScheduleAction } from './backup-schedules';
+import { same } from './guards';
 import { historyActions, keepOf } from './history';
 import { repositoryField } from './parts';
 import { vmActions } from './vms';
@@ -22,6 +23,7 @@ function each(
     title: `${label}: ${count(vms.length, 'VM')}`,
     role: first?.role ?? 'operator',
     applies: vms.length > 0,
+    ...same('vm', vms),
     text: `For ${some(vms, 12)}:\n${label.startsWith('Schedule') ? 'This replaces its schedule. ' : ''}${first?.text ?? ''}`.replace(
       /:\n$/,
       '.',

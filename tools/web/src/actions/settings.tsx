@@ -4,6 +4,7 @@ import { url } from '../format';
 import type { Api } from '../types';
 import { Notice } from '../ui/marks';
 import { type Action, call, type Field, flag, type Step, table, type Values, type Word } from './action';
+import { guarded, stillListed } from './guards';
 import { CODES, NAME } from './parts';
 
 const role = 'admin';
@@ -129,8 +130,13 @@ function changeAction({ name, kind, to }: Api['ReceiverSummary']): Action {
   };
 }
 
+const sameReceiver = ({ name, kind, to }: Api['ReceiverSummary']) =>
+  stillListed<Api['AlertSettings']>(`The receiver ${name}`, '/v1/alerts', ({ receivers }) =>
+    receivers.some((one) => one.name === name && one.kind === kind && one.to === to),
+  );
+
 export const receiverActions = ({ name, ...present }: Api['ReceiverSummary']) =>
-  table({
+  guarded(sameReceiver({ name, ...present }), {
     test: {
       label: 'Send test',
       title: `Send a test to ${name}`,

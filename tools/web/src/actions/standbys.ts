@@ -3,7 +3,8 @@
 import { date, url, words } from '../format';
 import { repositories, standbys, vms } from '../state';
 import type { Api } from '../types';
-import { type Action, type Field, flag, isVm, job, numberOf, table, type Values, type Word } from './action';
+import { type Action, type Field, flag, isVm, job, numberOf, type Values, type Word } from './action';
+import { changedText, type Guard, guarded, same } from './guards';
 import { NAME, namesOf, repositoryField } from './parts';
 
 const role = 'admin';
@@ -69,6 +70,7 @@ export const followAction = (): Action => ({
   label: 'Follow VM',
   title: 'Follow a VM of another site',
   role,
+  ...same('vm', (v) => (v.replace ? [v.name] : [])),
   text: 'Its newest backup is copied now, and each later one is applied when it appears.',
   fields: [
     NAME,
@@ -89,6 +91,7 @@ export const handOverAction = (name: string): Action => ({
   label: 'Hand over',
   title: `Hand ${name} over to another site`,
   role,
+  ...same('vm', [name]),
   applies: repositories.value.length > 0 && !standbys.value.some((one) => one.name === name && one.backup),
   danger: true,
   text: 'Once another site has shown that it is ready, the VM shuts down, is backed up, and becomes a standby. Then fail over there.',
@@ -110,8 +113,14 @@ export const handOverAction = (name: string): Action => ({
   next: () => '#/backups',
 });
 
-export const standbyActions = ({ name, ready, time, lag_max }: Api['StandbySummary']) =>
-  table({
+const sameStandby = (name: string, repository: string): Guard => ({
+  outdated: () =>
+    !standbys.value.some((one) => one.name === name && one.repository === repository) &&
+    changedText(`The standby ${name}`),
+});
+
+export const standbyActions = ({ name, ready, time, lag_max, repository, volumes }: Api['StandbySummary']) =>
+  guarded(sameStandby(name, repository), {
     sync: { label: 'Update now', title: `Apply the newest backup of ${name}`, role, plan: () => task('sync', name) },
     lag: {
       label: 'Set allowed lag',
@@ -169,7 +178,8 @@ export const standbyActions = ({ name, ready, time, lag_max }: Api['StandbySumma
       danger: true,
       confirm: name,
       text: 'This also takes back a handover that no site has used.',
-      fields: [{ key: 'volumes', label: 'Delete its volumes', type: 'check' }],
+      ...same('volume', volumes),
+      fields: [{ key: 'volumes', label: 'Delete its volumes', type: 'check', hint: volumes.join(', ') }],
       plan: (v) => task('remove', name, !!v.volumes && '--volumes', { volumes: !!v.volumes }),
     },
   });

@@ -3,7 +3,8 @@
 import { figure, parseSize, some, url } from '../format';
 import { images, vms, volumes } from '../state';
 import type { Api, Vm } from '../types';
-import { type Action, call, flag, isVm, job, table } from './action';
+import { type Action, call, flag, isVm, job } from './action';
+import { allOf, guarded, same } from './guards';
 import { cloneAction, historyActions } from './history';
 import { NAME, namesOf, nodeField } from './parts';
 import { limitAction } from './volumes';
@@ -32,7 +33,7 @@ export function vmActions(vm: Vm) {
   const [runs, isOff] = [state === 'running', state === 'stopped'];
   const limited = volumes.value.find((volume) => volume.limit && vm.volumes.includes(volume.name));
   const { snapshot, backUp } = historyActions({ kind: 'vm', name });
-  return table({
+  return guarded(same('vm', [name]), {
     start: {
       label: 'Start',
       title: `Start ${name}`,
@@ -179,6 +180,10 @@ export const insertAction = ({ name }: Vm): Action => ({
   label: 'Insert ISO',
   title: `Insert an ISO into ${name}`,
   role,
+  ...allOf(
+    same('vm', [name]),
+    same('volume', (v) => [v.image]),
+  ),
   text: 'Any number of VMs can have the same image. To boot it, set “Boots first” in the definition, and restart the VM.',
   fields: [
     { key: 'image', label: 'Image', choices: namesOf(images.value), hint: 'Create others under Images.' },
@@ -197,6 +202,10 @@ export const addVolumeAction = ({ name, volumes: present }: Vm): Action => ({
   label: 'Add volume',
   title: `Add a volume to ${name}`,
   role,
+  ...allOf(
+    same('vm', [name]),
+    same('volume', (v) => [v.volume]),
+  ),
   text: 'It is hot-plugged if the VM is running.',
   inOrder: true,
   fields: [
@@ -230,6 +239,7 @@ export const removeVolumeAction = ({ name }: Vm, volume: string, isCdrom: boolea
   label: isCdrom ? 'Eject' : 'Remove from VM',
   title: `${isCdrom ? 'Eject' : 'Remove'} ${volume} from ${name}`,
   role,
+  ...allOf(same('vm', [name]), same('volume', [volume])),
   text: isCdrom ? 'The ISO stays in the cluster.' : 'The volume and its data stay in the cluster.',
   plan: () =>
     call<'VolumeOff'>(['vm', 'remove-volume', name, volume], 'POST', url`/v1/vms/${name}/volumes/remove`, { volume }),
@@ -239,6 +249,7 @@ export const defineAction = ({ name }: Vm, definition: string, replaces: unknown
   label: 'Save',
   title: `Change the definition of ${name}`,
   role,
+  ...same('vm', [name]),
   plan: () =>
     call<'VmDefinition'>(['vm', 'edit', name], 'PUT', url`/v1/vms/${name}`, {
       definition,

@@ -4,6 +4,7 @@ import { bytes, count, figure, MIB, parseSize, rate, sizeText, url } from '../fo
 import { allVolumes } from '../state';
 import type { Api, Subject, Volume } from '../types';
 import { type Action, type Choice, call, flag, job, table, UNSEEN } from './action';
+import { guarded, same, stillListed } from './guards';
 import { cloneAction } from './history';
 import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
 
@@ -77,7 +78,7 @@ export function salvageActions({ name, damage }: Volume, plan: Api['SalvagePlan'
       action,
       plan: plan.id,
     });
-  return table({
+  return guarded(same('volume', [name]), {
     serve: {
       label: 'Salvage',
       title: `Salvage ${name}`,
@@ -141,7 +142,7 @@ export function volumeActions(volume: Volume) {
   const { name } = volume;
   const path = url`/v1/volumes/${name}`;
   const isImage = !!volume.past?.image;
-  return table({
+  return guarded(same('volume', [name]), {
     grow: {
       label: 'Grow',
       title: `Grow ${name}`,
@@ -193,6 +194,10 @@ export function volumeActions(volume: Volume) {
       title: `Delete ${name}`,
       role,
       applies: !volume.vm,
+      // The live state can be seconds old.
+      ...stillListed<Volume[]>(`The volume ${name}`, '/v1/volumes', (all) =>
+        all.some((one) => one.name === name && one.number === volume.number),
+      ),
       confirm: name,
       text: 'Its data and its snapshots are deleted permanently. Clones and backups stay.',
       next: () => (isImage ? '#/images' : '#/volumes'),

@@ -5,7 +5,7 @@ import type { ComponentChildren } from 'preact';
 import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { type Action, commandsOf, type Files, type Values, valuesOf } from '../actions/action';
 import { Cancelled, runSteps } from '../actions/run';
-import { hasStatus } from '../api/client';
+import { hasStatus, revision } from '../api/client';
 import { logIn } from '../api/session';
 import type { Picked } from '../api/uploads';
 import { messageOf } from '../format';
@@ -41,6 +41,15 @@ function announce({ title, background, isDone }: Action, values: Values) {
   setTimeout(stop, WATCH);
 }
 
+/** Fails unless the action's objects are still those that the user chose. */
+async function checkObjects(action: Action, values: Values) {
+  const objection = (await action.recheck?.(values)) || action.outdated?.(values);
+  if (!objection) return;
+  // The list behind the dialog has to show what is there now.
+  revision.value++;
+  throw new Error(objection);
+}
+
 /** Runs an action. If the form is gone by the end, a toast tells the outcome. */
 function useRun({ action, onClose }: Props) {
   const [run, setRun] = useState<{ busy?: boolean; task?: string; error?: string }>({});
@@ -68,6 +77,7 @@ function useRun({ action, onClose }: Props) {
         await logIn(credentialsOf(form));
         setNeedsLogin(false);
       }
+      await checkObjects(action, values);
       if (action.background) {
         leave();
         toast('busy', `Begun: ${action.title}`);
@@ -116,6 +126,8 @@ export function ActionForm(props: Props) {
   const values = valuesOf(fields, typed);
   const command = commandsOf(action.plan(values, files));
   const running = task && tasks.value.find(({ id }) => id === task);
+  // While it runs, the action itself may delete or rename its object.
+  const outdated = !busy && action.outdated?.(values);
   function change(key: string, value: string, picked?: Picked) {
     // An ISO that is picked for a new VM is an installer.
     setTyped((old) => ({ ...old, [key]: value, ...(picked?.format === 'iso' && { kind: 'iso' }) }));
@@ -147,7 +159,7 @@ export function ActionForm(props: Props) {
           </>
         )}
         {running && <TaskProgress task={running} />}
-        <Notice tone="bad" text={error} />
+        <Notice tone="bad" text={error ?? outdated} />
         <footer>
           {onClose && (
             <button type="button" onClick={onClose}>
@@ -158,7 +170,7 @@ export function ActionForm(props: Props) {
             type="submit"
             class={action.danger || action.confirm ? 'danger' : 'primary'}
             aria-disabled={busy}
-            disabled={!!action.confirm && values.confirm !== action.confirm}
+            disabled={!!outdated || (!!action.confirm && values.confirm !== action.confirm)}
           >
             {busy ? 'Working…' : action.label}
           </button>

@@ -114,7 +114,7 @@ export function Timeline({ of }: { of: Subject }) {
           (one.mixed ? ' (not crash-consistent)' : '') +
           (one.doubtful ? ' (doubtful)' : ''),
         kept: isBase(one.name) ? 'Until the next backup' : keptText(one.keep),
-        actions: () => snapshotActions(of, one.name),
+        actions: () => snapshotActions(of, one),
       }),
     ),
     ...(backups ?? [])

@@ -24,6 +24,8 @@ import { Timeline } from './timeline';
 import { iopsOf } from './vms/list';
 
 const nameOf = (volume: Volume) => volume.name;
+/** An open menu must not pass to a new volume of the same name. */
+const idOf = (volume: Volume) => `${volume.name}/${volume.number}`;
 const isImport = (task: Task) => task.kind === 'import';
 const iops = (volume: Volume) => iopsOf(loadOf(`volume/${volume.name}`));
 
@@ -92,7 +94,7 @@ export function VolumeList() {
                 {count(rows.length, 'volume')}
               </small>
             </div>
-            <Table label="Volumes" rows={rows} columns={OF_VOLUMES} id={nameOf} />
+            <Table label="Volumes" rows={rows} columns={OF_VOLUMES} id={idOf} />
           </>
         ) : (
           <Empty
@@ -115,7 +117,7 @@ export function ImageList() {
       <OpenTasks where={isImport} />
       <Card flush>
         {images.value.length ? (
-          <Table label="Images" rows={images.value} columns={OF_IMAGES} id={nameOf} />
+          <Table label="Images" rows={images.value} columns={OF_IMAGES} id={idOf} />
         ) : (
           <Empty
             icon="image"

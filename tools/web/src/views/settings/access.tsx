@@ -96,7 +96,7 @@ export function Tokens() {
           text={until ? `${until < now() ? 'Expired' : 'Expires'} ${date(until)}` : 'Never expires'}
         >
           <Badge state={role} />
-          <ActionButton action={revokeAction(name)} />
+          <ActionButton action={revokeAction({ name, role, until })} />
         </Item>
       )) ?? <Loading error={error} />}
       {data?.length === 0 && (

@@ -1,6 +1,6 @@
 // All VMs, with actions for a selection.
 
-import { useMemo, useState } from 'preact/hooks';
+import { useLayoutEffect, useMemo, useState } from 'preact/hooks';
 import { namesOf } from '../../actions/parts';
 import { selectionActions } from '../../actions/selection';
 import { vmActions } from '../../actions/vms';
@@ -9,7 +9,7 @@ import { bytes, cores, count, figure } from '../../format';
 import { ActionButton, Menu, menuColumn } from '../../forms/menu';
 import { OpenTasks } from '../../forms/open-tasks';
 import { parameter } from '../../router';
-import { loadOf, may, nodes, vms } from '../../state';
+import { loadOf, may, nodes, vmIdentities, vms } from '../../state';
 import type { Api, Vm } from '../../types';
 import { Card, Empty, Filter, Page, UrlSwitch } from '../../ui/layout';
 import { Badge, LinkTo, When } from '../../ui/marks';
@@ -122,27 +122,39 @@ function useColumns(): Column<Vm>[] {
   ];
 }
 
+const serialOf = (vm: Vm) => vmIdentities.value.get(vm.name)?.serial ?? 0;
+
+/** The ticked rows, and a checkbox for any of the rows. A row that leaves the list comes back without its tick. */
+function useSelection(rows: Vm[]) {
+  const [picked, setPicked] = useState(new Set<number>());
+  const isPicked = (vm: Vm) => picked.has(serialOf(vm));
+  const selection = rows.filter(isPicked);
+  useLayoutEffect(() => {
+    if (selection.length < picked.size) setPicked(new Set(selection.map(serialOf)));
+  });
+  const box = (label: string, all: Vm[]) => (
+    <input
+      type="checkbox"
+      aria-label={label}
+      checked={all.every(isPicked)}
+      indeterminate={all.some(isPicked) && !all.every(isPicked)}
+      onChange={(event) => {
+        const next = new Set(picked);
+        for (const vm of all) next[event.currentTarget.checked ? 'add' : 'delete'](serialOf(vm));
+        setPicked(next);
+      }}
+    />
+  );
+  return { selection, box };
+}
+
 export function VmList() {
-  const [picked, setPicked] = useState(new Set<string>());
   const state = parameter('state');
   const { found, explanation } = filterVms(parameter('q'), vms.value, namesOf(nodes.value));
   const rows = found.filter(
     (vm) => !state || state === (['running', 'stopped'].includes(vm.state) ? vm.state : 'other'),
   );
-  // What a filter hides is not acted on.
-  const selection = rows.filter((vm) => picked.has(vm.name));
-  const box = (label: string, all: Vm[]) => (
-    <input
-      type="checkbox"
-      aria-label={label}
-      checked={all.every((vm) => picked.has(vm.name))}
-      onChange={(event) => {
-        const next = new Set(picked);
-        for (const { name } of all) next[event.currentTarget.checked ? 'add' : 'delete'](name);
-        setPicked(next);
-      }}
-    />
-  );
+  const { selection, box } = useSelection(rows);
   const { start, stop, snapshot, backUp, ...rarer } = selectionActions(selection);
   const columns = useColumns();
   if (may('operator'))
@@ -171,7 +183,7 @@ export function VmList() {
               {selection.length > 0 && <Menu of="the selection" actions={() => rarer} />}
               {explanation && <small class="explanation">{explanation}</small>}
             </div>
-            <Table label="VMs" rows={rows} columns={columns} id={(vm) => vm.name} />
+            <Table label="VMs" rows={rows} columns={columns} id={serialOf} />
           </>
         ) : (
           <Empty
