@@ -59,6 +59,8 @@ export interface Action {
   /** False if it makes no sense at present. */
   applies?: boolean;
   text?: ComponentChildren;
+  /** Lists that name each object of a selection. */
+  lists?: { label: string; names: string[] }[];
   fields?: Field[];
   /** What to know about these values. */
   note?: (values: Values) => ComponentChildren;

@@ -1,13 +1,13 @@
 // What can be done with several VMs at once. What takes time is one task, which goes on without the page.
 
-import { count, some } from '../format';
+import { count } from '../format';
 import { FORMAT_WITH_GUESTS, hasFormat } from '../state';
 import type { Api, Vm } from '../types';
 import { type Action, type Step, table, type Values } from './action';
 import { backupScheduleAction } from './backup-schedules';
 import { same } from './guards';
 import { historyActions, keepOf } from './history';
-import { repositoryField } from './parts';
+import { namesOf, repositoryField } from './parts';
 import { vmActions } from './vms';
 
 /** The action of one VM gives the fields, and the command for each. */
@@ -24,10 +24,8 @@ function each(
     role: first?.role ?? 'operator',
     applies: vms.length > 0,
     ...same('vm', vms),
-    text: `For ${some(vms, 12)}:\n${label.startsWith('Schedule') ? 'This replaces its schedule. ' : ''}${first?.text ?? ''}`.replace(
-      /:\n$/,
-      '.',
-    ),
+    text: `${label.startsWith('Schedule') ? 'This replaces the schedule of each VM. ' : ''}${first?.text ?? ''}`,
+    lists: [{ label: 'VMs', names: vms }],
     fields: first?.fields,
     background: !!work,
     plan(v): Step | Step[] {
@@ -38,6 +36,12 @@ function each(
     },
   };
 }
+
+/** Adds the selected VMs that an action does not apply to, so that its dialog accounts for all. */
+const leaving = (why: string, left: Vm[], action: Action): Action => ({
+  ...action,
+  lists: [...(action.lists ?? []), { label: `Left out, because they ${why}`, names: namesOf(left) }],
+});
 
 export function selectionActions(all: Vm[]) {
   const [off, on] = [all.filter((vm) => vm.state === 'stopped'), all.filter((vm) => vm.state !== 'stopped')];
@@ -50,7 +54,7 @@ export function selectionActions(all: Vm[]) {
     (v) => ({ verb: 'delete', volumes: !!v.volumes }),
   );
   return table({
-    start: {
+    start: leaving('are not stopped', on, {
       ...each(
         'Start',
         off,
@@ -58,12 +62,16 @@ export function selectionActions(all: Vm[]) {
         () => ({ verb: 'start' }),
       ),
       fields: [],
-    },
-    stop: each(
-      'Shut down',
-      on,
-      (vm) => vmActions(vm).stop,
-      () => ({ verb: 'stop' }),
+    }),
+    stop: leaving(
+      'are stopped',
+      off,
+      each(
+        'Shut down',
+        on,
+        (vm) => vmActions(vm).stop,
+        () => ({ verb: 'stop' }),
+      ),
     ),
     snapshot: each(
       'Snapshot',
@@ -80,11 +88,15 @@ export function selectionActions(all: Vm[]) {
       ),
       fields: [repositoryField()],
     },
-    reboot: each(
-      'Restart',
-      on,
-      (vm) => vmActions(vm).reboot,
-      () => ({ verb: 'reboot' }),
+    reboot: leaving(
+      'are stopped',
+      off,
+      each(
+        'Restart',
+        on,
+        (vm) => vmActions(vm).reboot,
+        () => ({ verb: 'reboot' }),
+      ),
     ),
     schedule: each(
       'Schedule snapshots',

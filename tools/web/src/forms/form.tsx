@@ -14,6 +14,7 @@ import { me, tasks } from '../state';
 import { Copyable } from '../ui/copyable';
 import { closeDialog, openDialog } from '../ui/dialog';
 import { Notice, Prose } from '../ui/marks';
+import { Names } from '../ui/names';
 import { TaskProgress } from '../ui/progress';
 import { toast } from '../ui/toasts';
 import { Credentials, credentialsOf, Fields } from './fields';
@@ -147,6 +148,7 @@ export function ActionForm(props: Props) {
         {action.text && (
           <div class="muted">{typeof action.text === 'string' ? <Prose text={action.text} /> : action.text}</div>
         )}
+        {action.lists?.map((list) => list.names.length > 0 && <Names key={list.label} {...list} />)}
         <Fields fields={fields} values={values} onChange={change} />
       </div>
       <div class="stack">
@@ -159,22 +161,24 @@ export function ActionForm(props: Props) {
           </>
         )}
         {running && <TaskProgress task={running} />}
-        <Notice tone="bad" text={error ?? outdated} />
-        <footer>
-          {onClose && (
-            <button type="button" onClick={onClose}>
-              {busy ? 'Continue in background' : 'Cancel'}
+        <div class="stack ending">
+          <Notice tone="bad" text={error ?? outdated} />
+          <footer>
+            {onClose && (
+              <button type="button" onClick={onClose}>
+                {busy ? 'Continue in background' : 'Cancel'}
+              </button>
+            )}
+            <button
+              type="submit"
+              class={action.danger || action.confirm ? 'danger' : 'primary'}
+              aria-disabled={busy}
+              disabled={!!outdated || (!!action.confirm && values.confirm !== action.confirm)}
+            >
+              {busy ? 'Working…' : action.label}
             </button>
-          )}
-          <button
-            type="submit"
-            class={action.danger || action.confirm ? 'danger' : 'primary'}
-            aria-disabled={busy}
-            disabled={!!outdated || (!!action.confirm && values.confirm !== action.confirm)}
-          >
-            {busy ? 'Working…' : action.label}
-          </button>
-        </footer>
+          </footer>
+        </div>
       </div>
     </form>
   );

@@ -11,7 +11,8 @@ export function Copyable({ label, text }: { label: string; text: string }) {
     <div class="copyable">
       <div class="grow">
         <small>{label}</small>
-        <pre>
+        {/* biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard has to be able to scroll it */}
+        <pre tabIndex={0}>
           {text.split(/(?<= )(--[a-z-]+)/).map((part, index) =>
             index % 2 ? (
               <span key={index} class="flag">
