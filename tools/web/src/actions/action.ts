@@ -6,7 +6,10 @@ import { parseSize } from '../format';
 import { may, vms } from '../state';
 import type { Api, Role } from '../types';
 
-/** A checkbox is `on` or empty, and a size is as on the command line. Fields that are not shown are empty. */
+/**
+ * A checkbox is `on` or empty, `checks` are the ticked keys with spaces between them, and a size is as on the command
+ * line. Fields that are not shown are empty.
+ */
 export type Values = Record<string, string>;
 export type Files = Record<string, Picked | undefined>;
 export type Choice = string | [value: string, label: string];
@@ -25,11 +28,14 @@ export interface Field {
     | 'email'
     | 'lines'
     | 'check'
+    | 'checks'
     | 'file'
     | 'cards';
   /** The default. It may depend on the fields before it. */
   value?: string | ((values: Values) => string);
   choices?: Choice[];
+  /** For `checks`: one more checkbox, which ticks several choices. */
+  shortcut?: { label: string; keys: string[] };
   hint?: string;
   placeholder?: string;
   optional?: boolean;

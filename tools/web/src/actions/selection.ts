@@ -5,6 +5,7 @@ import { FORMAT_WITH_GUESTS, hasFormat } from '../state';
 import type { Api, Vm } from '../types';
 import { type Action, type Step, table, type Values } from './action';
 import { backupScheduleAction } from './backup-schedules';
+import { deletionOf } from './delete-vms';
 import { same } from './guards';
 import { historyActions, keepOf } from './history';
 import { namesOf, repositoryField } from './parts';
@@ -46,13 +47,8 @@ const leaving = (why: string, left: Vm[], action: Action): Action => ({
 export function selectionActions(all: Vm[]) {
   const [off, on] = [all.filter((vm) => vm.state === 'stopped'), all.filter((vm) => vm.state !== 'stopped')];
   const history = ({ name }: Vm) => historyActions({ kind: 'vm', name }, { daily: 7 });
-  const deletable = off.filter((vm) => !vm.protected && !vm.standby);
-  const remove = each(
-    'Delete',
-    deletable,
-    (vm) => vmActions(vm).remove,
-    (v) => ({ verb: 'delete', volumes: !!v.volumes }),
-  );
+  const isDeletable = (vm: Vm) => vm.state === 'stopped' && !vm.protected && !vm.standby;
+  const deletable = all.filter(isDeletable);
   return table({
     start: leaving('are not stopped', on, {
       ...each(
@@ -105,11 +101,17 @@ export function selectionActions(all: Vm[]) {
       (v) => ({ verb: 'schedule', schedule: keepOf(v) }),
     ),
     scheduleBackups: each('Schedule backups', all, ({ name }) => backupScheduleAction({ kind: 'vm', name })),
-    remove: {
-      ...remove,
-      text: `${remove.text} VMs that run, are protected or are standbys are left out.`,
-      fields: [{ key: 'volumes', label: 'Delete their volumes and snapshots too', type: 'check', value: 'on' }],
-      confirm: `delete ${deletable.length}`,
-    },
+    remove: leaving(
+      'run, are protected or are standbys',
+      all.filter((vm) => !isDeletable(vm)),
+      {
+        ...deletionOf(deletable),
+        title: `Delete: ${count(deletable.length, 'VM')}`,
+        applies: deletable.length > 0,
+        text: 'This cannot be undone. Their backups stay.',
+        lists: [{ label: 'VMs', names: namesOf(deletable) }],
+        confirm: `delete ${deletable.length}`,
+      },
+    ),
   });
 }

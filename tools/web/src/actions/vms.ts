@@ -1,9 +1,10 @@
 // What can be done with a VM.
 
-import { figure, parseSize, some, url } from '../format';
+import { figure, parseSize, url } from '../format';
 import { images, vms, volumes } from '../state';
 import type { Api, Vm } from '../types';
-import { type Action, call, flag, isVm, job } from './action';
+import { type Action, call, flag, isVm } from './action';
+import { deletionOf } from './delete-vms';
 import { allOf, guarded, same } from './guards';
 import { cloneAction, historyActions } from './history';
 import { NAME, namesOf, nodeField } from './parts';
@@ -150,28 +151,14 @@ export function vmActions(vm: Vm) {
       plan: () => power(name, 'kill'),
     },
     remove: {
-      label: 'Delete',
+      ...deletionOf([vm]),
       title: `Delete ${name}`,
-      role,
       applies: !vm.standby,
       confirm: name,
       text: `${isOff ? '' : 'It has to be shut down first. '}This cannot be undone. Its backups stay.`,
       problem: () =>
         vm.protected ? 'It is protected. Turn that off in its definition first.' : !isOff && 'Shut it down first.',
       next: () => '#/vms',
-      fields: [
-        {
-          key: 'volumes',
-          label: 'Delete its volumes and their snapshots too',
-          type: 'check',
-          value: 'on',
-          hint: some(namesOf(volumes.value.filter((volume) => volume.vm === name)), 8),
-        },
-      ],
-      plan: (v) =>
-        job(['vm', 'delete', name, !!v.volumes && ['--volumes', '--snapshots']], {
-          'delete-vm': { name, volumes: !!v.volumes, snapshots: !!v.volumes },
-        }),
     },
   });
 }

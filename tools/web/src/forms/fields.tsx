@@ -4,7 +4,7 @@ import { Fragment } from 'preact';
 import { useId, useLayoutEffect, useState } from 'preact/hooks';
 import { type Field, isShown, pairOf, type Values } from '../actions/action';
 import { examine, type Picked } from '../api/uploads';
-import { bytes, messageOf } from '../format';
+import { bytes, messageOf, words } from '../format';
 import { me } from '../state';
 import { Prose } from '../ui/marks';
 
@@ -152,6 +152,45 @@ function Control(props: Props & { common: Common }) {
   }
 }
 
+/** A checkbox for each choice, in a list that scrolls. The second line of a choice's label describes it. */
+function Checks({ field, value, onChange }: Props) {
+  const ticked = new Set(words(value));
+  const box = (keys: string[]) => (
+    <input
+      type="checkbox"
+      checked={keys.every((key) => ticked.has(key))}
+      onChange={(event) => {
+        const next = new Set(ticked);
+        for (const key of keys) next[event.currentTarget.checked ? 'add' : 'delete'](key);
+        onChange(field.key, [...next].join(' '));
+      }}
+    />
+  );
+  return (
+    <fieldset class="field check">
+      <legend>{field.label}</legend>
+      {field.shortcut && (
+        // biome-ignore lint/a11y/noLabelWithoutControl: `box` makes the input
+        <label>
+          {box(field.shortcut.keys)}
+          {field.shortcut.label}
+        </label>
+      )}
+      <div class="names checks">
+        {field.choices?.map(pairOf).map(([key, label]) => (
+          // biome-ignore lint/a11y/noLabelWithoutControl: `box` makes the input
+          <label key={key}>
+            {box([key])}
+            <span>
+              {label.split('\n')[0]} <span class="muted">({label.split('\n')[1]})</span>
+            </span>
+          </label>
+        ))}
+      </div>
+    </fieldset>
+  );
+}
+
 function Labelled(props: Props) {
   const { field, value, onChange } = props;
   const id = useId();
@@ -177,6 +216,7 @@ function Labelled(props: Props) {
         {hint}
       </div>
     );
+  if (field.type === 'checks') return <Checks {...props} />;
   // The second line of a card's label describes it.
   if (field.type === 'cards')
     return (

@@ -81,9 +81,12 @@ export async function leave({ admin, cluster }) {
   await admin.go('vms?q=ledger');
   await admin.sees('3 VMs');
   await admin.fill({ 'Select all': true });
+  await admin.menu('the selection', 'Delete');
+  for (const box of await admin.dialog.getByRole('checkbox').all()) await box.check();
+  await admin.fill({ 'Type “delete 3” to confirm': 'delete 3' });
   await Promise.all([
     admin.page.waitForResponse((one) => one.request().method() === 'PUT'),
-    admin.choose('the selection', 'Delete', { 'Type “delete 3” to confirm': 'delete 3' }),
+    admin.press('Delete', admin.dialog),
   ]);
   await admin.page.reload();
   await until(

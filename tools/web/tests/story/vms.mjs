@@ -179,6 +179,7 @@ export async function backup({ admin, cluster }) {
   await admin.sees(/just now|ago/, admin.main.getByRole('row', { name: 'copy' }));
   await admin.menu('copy', 'Delete');
   assert.ok(await admin.button('Delete', admin.dialog).isDisabled());
+  await admin.dialog.getByRole('checkbox', { name: /^copy / }).check();
   await admin.submit({ 'Type “copy” to confirm': 'copy' });
   await admin.go('backups?show=deleted');
   await admin.choose('the backup of copy', 'Restore');
