@@ -30,6 +30,7 @@ const STORY = {
   'the overview leads to the gaps in security': setup.unprotected,
   'controls follow the role': access.roles,
   'a login can need a one-time code': access.codes,
+  'a logout that fails is shown, and repeated': access.logout,
   'tokens, alerts and settings are changed': access.settings,
   'a network is made, changed and deleted': setup.networks,
   'a mail server gets a test': setup.mail,

@@ -30,11 +30,15 @@ interface Options {
   origin?: string;
   seconds?: number;
   anonymous?: boolean;
+  /** The token to send in place of the present one. */
+  session?: string;
 }
 
 export async function request<T>(method: string, path: string, body?: unknown, options: Options = {}): Promise<T> {
   const isRaw = body instanceof Blob;
-  const headers: Record<string, string> = options.anonymous ? {} : { authorization: `Bearer ${token.peek()}` };
+  const headers: Record<string, string> = options.anonymous
+    ? {}
+    : { authorization: `Bearer ${options.session ?? token.peek()}` };
   if (body !== undefined) headers['content-type'] = isRaw ? 'application/octet-stream' : 'application/json';
   let answer: Response;
   let text: string;

@@ -6,7 +6,7 @@ import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { type Action, commandsOf, type Files, type Values, valuesOf } from '../actions/action';
 import { Cancelled, runSteps } from '../actions/run';
 import { hasStatus, revision } from '../api/client';
-import { logIn } from '../api/session';
+import { logInAgain } from '../api/logout';
 import type { Picked } from '../api/uploads';
 import { messageOf } from '../format';
 import { go } from '../router';
@@ -75,7 +75,7 @@ function useRun({ action, onClose }: Props) {
     setRun({ busy: true });
     try {
       if (needsLogin) {
-        await logIn(credentialsOf(form));
+        await logInAgain(credentialsOf(form));
         setNeedsLogin(false);
       }
       await checkObjects(action, values);

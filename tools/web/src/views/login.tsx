@@ -4,7 +4,8 @@ import type { ComponentChildren } from 'preact';
 import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { NEW_PASSWORD, passwordsDiffer } from '../actions/access';
 import type { Values } from '../actions/action';
-import { hasStatus } from '../api/client';
+import { hasStatus, token } from '../api/client';
+import { endSession, unrevoked } from '../api/logout';
 import { farewell, logIn } from '../api/session';
 import { messageOf } from '../format';
 import { Credentials, credentialsOf, Fields } from '../forms/fields';
@@ -66,6 +67,9 @@ function GateForm({
   );
 }
 
+const UNREVOKED =
+  'The logout has failed: this browser has forgotten the session, but the cluster has not revoked it. The page keeps trying while it is open. Otherwise the session stays valid for up to 12 hours, or until you change your password.';
+
 export function Login() {
   const [needsCode, setNeedsCode] = useState(false);
   const send = (form: HTMLFormElement) =>
@@ -75,6 +79,7 @@ export function Login() {
     });
   return (
     <Gate title="Log in">
+      <Notice tone="bad" text={unrevoked.value > 0 && UNREVOKED} />
       <Notice tone="plain" text={farewell.value} />
       <GateForm label="Log in" send={send}>
         <label class="field">
@@ -99,7 +104,9 @@ export function Invitation({ code }: { code: string }) {
   async function send() {
     const problem = passwordsDiffer(values);
     if (problem) throw new Error(problem);
+    const replaced = token.value;
     await logIn({ invitation: code, password: values.password });
+    if (replaced) await endSession(replaced);
     replaceUrl('#/');
   }
   return (

@@ -3,7 +3,7 @@
 import { useErrorBoundary, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { useBackupSettings } from '../api/backups';
 import { originsOf, unreachable } from '../api/follow';
-import { logOut } from '../api/session';
+import { logOut } from '../api/logout';
 import { capital, messageOf } from '../format';
 import { route } from '../router';
 import { isOld, live, me, nodes, openTasks, problems } from '../state';

@@ -5,7 +5,7 @@ import { createHmac } from 'node:crypto';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import { visit } from '../support/browser.mjs';
-import { PASSWORD } from '../support/cluster.mjs';
+import { PASSWORD, until } from '../support/cluster.mjs';
 
 export async function accept(browser, link) {
   const person = await visit(browser, link);
@@ -104,6 +104,34 @@ export async function codes({ cluster, browser }) {
   await tess.button('Turn on').waitFor();
   assert.ok((await cluster.api('POST', '/v1/session', { name: 'tess', password: `${PASSWORD}!` })).token);
   await tess.page.context().close();
+}
+
+export const sessionOf = ({ page }) => page.evaluate(() => localStorage.getItem('unibody.session'));
+
+export async function logout({ cluster, browser }) {
+  const first = await cluster.user('lena', 'viewer');
+  const lena = await visit(browser, `${cluster.origin}/#/session/${first}`);
+  await lena.sees('If a node dies');
+  const { link } = await cluster.api('POST', '/v1/users', { name: 'lars', role: 'viewer' });
+  await lena.go(new URL(link).hash.slice('#/'.length));
+  await lena.fill({ 'New password': PASSWORD, 'Repeat it': PASSWORD });
+  await lena.press('Set password');
+  await lena.sees('If a node dies');
+  await until('the session that an invitation has replaced is refused', () => cluster.refuses(first));
+
+  const second = await sessionOf(lena);
+  await lena.page.route('**/v1/session', (route, request) =>
+    request.method() === 'DELETE' ? route.abort() : route.continue(),
+  );
+  await lena.press('Log out');
+  const warning = lena.page.getByRole('alert').filter({ hasText: 'The logout has failed' });
+  await warning.waitFor();
+  assert.equal(await sessionOf(lena), null);
+  assert.ok(!(await cluster.refuses(second)));
+  await lena.page.unroute('**/v1/session');
+  await warning.waitFor({ state: 'detached' });
+  await until('the session is refused', () => cluster.refuses(second));
+  await lena.page.context().close();
 }
 
 export async function settings({ admin, cluster }) {

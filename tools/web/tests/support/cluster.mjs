@@ -141,9 +141,19 @@ export class Cluster {
     return repeatIfLate(() => this.#send(method, path, body));
   }
 
-  async #send(method, path, body) {
-    const headers = { authorization: `Bearer ${this.token}`, ...(body && { 'content-type': 'application/json' }) };
-    const sent = request(this.origin + path, {
+  /** Whether every node refuses this session. */
+  async refuses(session) {
+    const isRefusedBy = ({ origin }) =>
+      this.#send('GET', '/v1/session', undefined, { origin, token: session }).then(
+        () => false,
+        (error) => error.status === 401,
+      );
+    return (await Promise.all(this.nodes.filter((node) => !node.child.killed).map(isRefusedBy))).every(Boolean);
+  }
+
+  async #send(method, path, body, { origin, token } = this) {
+    const headers = { authorization: `Bearer ${token}`, ...(body && { 'content-type': 'application/json' }) };
+    const sent = request(origin + path, {
       method,
       headers,
       agent: false,
@@ -152,7 +162,10 @@ export class Cluster {
     });
     const [answer] = await once(sent.end(JSON.stringify(body)), 'response');
     const content = await text(answer);
-    if (answer.statusCode >= 300) throw refusal(`${method} ${path}: ${answer.statusCode} ${content}`, content);
+    if (answer.statusCode >= 300)
+      throw Object.assign(refusal(`${method} ${path}: ${answer.statusCode} ${content}`, content), {
+        status: answer.statusCode,
+      });
     return content && JSON.parse(content);
   }
 
