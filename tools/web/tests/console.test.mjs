@@ -9,6 +9,7 @@ import * as disasters from './story/disasters.mjs';
 import * as failures from './story/failures.mjs';
 import * as looks from './story/looks.mjs';
 import * as rarer from './story/rarer.mjs';
+import * as selection from './story/selection.mjs';
 import * as setup from './story/setup.mjs';
 import * as vms from './story/vms.mjs';
 import { faults, launch } from './support/browser.mjs';
@@ -25,6 +26,10 @@ const STORY = {
   'an OVA is imported': chores.arrive,
   'a VM gets an ISO, tags and another name': chores.label,
   'a backup goes over its VM, and several VMs are deleted': chores.leave,
+  'a tag selects exactly its VMs, and hidden rows are not selected': selection.tags,
+  'the dialog of a selection names every VM and volume': selection.many,
+  'a VM takes along only the volumes that are ticked': selection.volumes,
+  'a new object does not stand in for a deleted one of its name': selection.namesakes,
   'a volume is made, changed and deleted': vms.volumes,
   'a limit is set, shown and removed': vms.limit,
   'the overview leads to the gaps in security': setup.unprotected,
