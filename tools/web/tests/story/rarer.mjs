@@ -6,6 +6,7 @@ import { writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { PASSWORD, until } from '../support/cluster.mjs';
+import { sessionOf } from './access.mjs';
 
 export async function installer({ admin, cluster }) {
   const [file, iso] = [`${cluster.dir}/setup.iso`, Buffer.alloc(1 << 20)];
@@ -96,11 +97,20 @@ export async function longList({ admin, cluster }) {
   });
 }
 
-export async function passwordAgain({ admin }) {
+export async function passwordAgain({ admin, cluster }) {
+  const first = await sessionOf(admin);
   await sleep(Math.max(0, admin.loggedIn + 305_000 - Date.now()));
   await admin.go('settings/tokens');
   await admin.press('Delete');
   await admin.press('Delete', admin.dialog);
   await admin.submit({ 'Your password': PASSWORD });
   await admin.sees('No tokens yet');
+  const second = await sessionOf(admin);
+  await admin.press('Log out');
+  await admin.button('Log in').waitFor();
+  await until('the second session is refused', () => cluster.refuses(second));
+  await until('the first session is refused', () => cluster.refuses(first));
+  await admin.fill({ User: 'ada', Password: PASSWORD });
+  await admin.press('Log in');
+  await admin.go('');
 }
