@@ -126,6 +126,11 @@ impl Watch {
     }
 
     fn judge(&mut self, now: Reading, others: &[i64]) -> Time {
+        // Only clocks that have not jumped are reported. If most of them agree, a jump has corrected this one.
+        let agreeing = others.iter().filter(|ahead| ahead.unsigned_abs() <= TOLERANCE);
+        if 2 * agreeing.count() > others.len() {
+            self.trusted = now;
+        }
         let (expected, (low, high)) = (self.expected(now), medians(others));
         let [low, high] = [low, high].map(|ahead| now.wall.saturating_add_signed(ahead));
         let is_new = others.is_empty() && now.uptime < self.start.uptime + START_SECONDS;
@@ -224,6 +229,14 @@ mod tests {
         assert_eq!(time.sure(), Some(reading(5, YEAR).wall));
         let notices = [0, 500].map(|own| difference_notice(own, &[0, 3, 500]).is_some());
         assert_eq!(notices, [false, true]);
+    }
+
+    #[test]
+    fn a_jump_to_the_time_of_the_other_nodes_is_trusted_at_once() {
+        let mut watch = Watch::new(reading(0, -YEAR));
+        assert_eq!(watch.judge(reading(5, 0), &[-YEAR, 0]).sure(), None);
+        assert_eq!(watch.judge(reading(6, 0), &[1, -1]).sure(), Some(START + 6));
+        assert_eq!(watch.judge(reading(7, 0), &[]).sure(), Some(START + 7));
     }
 
     #[test]

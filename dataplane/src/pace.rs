@@ -18,7 +18,7 @@ mod reactor;
 mod shares;
 mod width;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use reactor::{Facts, Pacing, Volumes};
 #[cfg(test)]
@@ -218,6 +218,8 @@ impl SharedCounts {
 pub struct Pressure {
     /// Which kinds of volumes are in use.
     pub neighbours: crate::gate::Neighbours,
+    /// Whether snapshots stay on full disks, so that stores have to spare room for the volumes that have none.
+    pub keeps_snapshots: AtomicBool,
     here: SharedCounts,
     pooled: SharedCounts,
     /// These grow while a reactor of this node copies, and while any reactor of the cluster does.

@@ -73,6 +73,9 @@ pub enum LocalRequest {
         volumes: Vec<unibody_state::Named>,
         /// What to commit.
         purpose: unibody_state::Purpose,
+        /// The latest that the time can be by the clocks of all nodes, seconds since 1970. It is sent from control format 28.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        time: Option<u64>,
     },
     /// Look at the records of a volume on the node's disks. Nodes ask this.
     Survey {

@@ -263,7 +263,7 @@ pub struct ReactorStatus {
 /// The status of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
-    /// What its clock shows, seconds since 1970.
+    /// What its clock shows, seconds since 1970. Absent after a jump, until the clock is trusted again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<u64>,
     /// Its disks.

@@ -1,7 +1,7 @@
 //! Carries Raft's own messages over the calls of `net`.
 //!
-//! Entries and snapshots have no deadline, because their time grows with their size, the link and the peer's disk. If a late reply
-//! counted for nothing, they would be sent again for ever. Such a call ends when its connection does, see `connect`.
+//! The time of entries and snapshots grows with their size, the link and the peer's disk. If a late reply counted for nothing, they would
+//! be sent again for ever. So their limit is far above what any working peer needs. A dead connection ends sooner, see `connect`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use unibody_state::{FORMAT_OLDEST, NodeId};
 
 use super::elections::{Elections, PAUSE_MAX, is_early};
-use super::net::{Appended, Call, CallError, Peers, Reply, WHILE_CONNECTED};
+use super::net::{Appended, Call, CallError, Peers, Reply};
 use super::store::format_of;
 use super::{Contact, LogId, Snapshot, Types, Vote};
 
@@ -26,6 +26,15 @@ const BACKOFF: Duration = Duration::from_millis(200);
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(20);
 /// How long a heartbeat waits for its reply.
 const HEARTBEAT_MAX: Duration = Duration::from_millis(1500);
+/// The slowest transfer that is waited for, bytes per second. Without any limit, a frozen peer would keep the log from being purged.
+const RATE_MIN: usize = 8_000;
+/// The time that a peer gets beyond that of the transfer.
+const STORING_MAX: Duration = Duration::from_secs(120);
+
+/// How long a call of so many bytes waits for its reply.
+fn limit_for(bytes: usize) -> Duration {
+    STORING_MAX + Duration::from_secs((bytes / RATE_MIN) as u64)
+}
 
 /// Raft's network: makes a [`Client`] for each peer.
 pub(super) struct Network(pub(super) Arc<Peers>, pub(super) Elections);
@@ -102,7 +111,10 @@ impl RaftNetworkV2<Types> for Client {
         let call = Call::Append { format, rpc };
         let reply = match is_heartbeat {
             true => self.heartbeat(call, option.hard_ttl()).await?,
-            false => self.peers.call(self.target, &call, &[], WHILE_CONNECTED).await,
+            false => {
+                let bytes = serde_json::to_vec(&call).unwrap_or_default().len();
+                self.peers.call(self.target, &call, &[], limit_for(bytes)).await
+            }
         };
         let result = outcome(reply, expect_reply);
         let conflict = before.filter(|_| matches!(result, Ok(Err(AppendError::Conflict { .. }))));
@@ -155,7 +167,12 @@ impl RaftNetworkV2<Types> for Client {
             loop {
                 match self
                     .peers
-                    .call(self.target, &call, &snapshot.snapshot, WHILE_CONNECTED)
+                    .call(
+                        self.target,
+                        &call,
+                        &snapshot.snapshot,
+                        limit_for(snapshot.snapshot.len()),
+                    )
                     .await
                 {
                     Err(CallError::Unreached(..)) if begun.elapsed() < SNAPSHOT_KEPT => {

@@ -40,8 +40,6 @@ const LINKS_MAX: usize = 32;
 /// How many idle connections to a peer are kept, and for how long.
 const IDLE_MAX: usize = 4;
 const IDLE_TIME: Duration = Duration::from_secs(20);
-/// The limit of a call that waits for as long as its connection lives.
-pub(super) const WHILE_CONNECTED: Duration = Duration::MAX;
 /// How long a connection stays open while the peer sends nothing.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(60);
 /// How long the status says that a handshake has failed for its proofs.

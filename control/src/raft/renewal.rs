@@ -1,6 +1,6 @@
 //! Renews this node's lease, and knows why the node has none.
 //!
-//! A lease is valid only once the node has applied the log up to its grant. A node that lags by more than a lease could use none,
+//! A lease is valid only once the node has applied the log up to its grant. A node that lags by about a lease could use none,
 //! although the leader would grant it one after the other and leave its VMs there. So such a node asks for no lease until it keeps up.
 
 use std::time::{Duration, Instant};
@@ -13,6 +13,8 @@ use super::lease::{LEASE, Lease};
 use super::net::{Call, Reply};
 
 const LAGS: &str = "it receives or stores the changes of the control state too slowly: look at its system disk, its load and its link to the leader";
+/// A lease that arrives later than this ends long before the next one arrives, so guests would wait most of the time.
+const LAG_MAX: Duration = Duration::from_secs(4);
 /// The status names a node that has been refused for so long.
 const SHOWN_AFTER: Duration = LEASE;
 
@@ -29,13 +31,16 @@ impl Core {
         let lags = (self.unleased.borrow().as_ref()).is_some_and(|unleased| unleased.refusal.is_none());
         if lags {
             let began = Instant::now();
-            self.keep_up(self.read_index().await?, began).await?;
+            self.keep_up(self.read_index().await?, began, LAG_MAX).await?;
         }
         let (asked_at, began) = (BootTime::now(), Instant::now());
         let index = self.ask_for_lease(began).await?;
         // The lease is valid only once this node knows everything that was taken from it before the lease was granted.
-        self.keep_up(index, began).await?;
-        self.unleased.send_replace(None);
+        self.keep_up(index, began, LEASE).await?;
+        match began.elapsed() > LAG_MAX {
+            true => drop(self.note_unleased(None, began)),
+            false => drop(self.unleased.send_replace(None)),
+        }
         Ok(Lease {
             until: asked_at + LEASE,
         })
@@ -61,9 +66,9 @@ impl Core {
         }
     }
 
-    /// Waits for an entry that was committed before `began`, for as long as a lease from that time would last.
-    async fn keep_up(&self, index: u64, began: Instant) -> Result<(), ProposeError> {
-        let left = LEASE.saturating_sub(began.elapsed());
+    /// Waits for an entry that was committed before `began`, until `limit` after that.
+    async fn keep_up(&self, index: u64, began: Instant, limit: Duration) -> Result<(), ProposeError> {
+        let left = limit.saturating_sub(began.elapsed());
         match self.wait_applied_within(index, left).await {
             Ok(_) => Ok(()),
             Err(_) => Err(self.note_unleased(None, began)),

@@ -39,6 +39,7 @@ mod waits;
 mod work;
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -336,11 +337,13 @@ impl Shard {
     fn tick(&mut self) {
         self.sample_disks();
         self.clock.begin_tick();
+        let keeps_snapshots = self.pacing.pressure.keeps_snapshots.load(Ordering::Relaxed);
         let mut position = 0;
         while let Some(disk) = self.local_disks.nth_store(position) {
             position += 1;
             if let Some(served) = self.local_disks.store_mut(disk) {
                 let out = &mut self.work.store_effects;
+                served.store.spare_room(keeps_snapshots);
                 served.store.tick(self.clock.now(), out);
                 served.drop_some(out);
                 served.disk.tick(&mut self.ring, &mut self.work.arrived.done);

@@ -193,7 +193,7 @@ impl Queues {
         let polled = slot.queue.resuming() == 0 && std::mem::take(&mut slot.polled);
         slot.stopping = Some(back);
         slot.is_ending = !slot.queue.shared().is_only_pausing();
-        slot.waiting.stop(&slot.queue);
+        slot.waiting.stop();
         let (volume, is_ending) = (slot.volume, slot.is_ending);
         if polled {
             self.polled.retain(|&other| other != id);

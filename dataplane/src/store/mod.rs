@@ -192,6 +192,8 @@ pub struct Store {
     cache: Cache,
     /// Only for a thin file.
     thin: Option<Thin>,
+    /// See [`Store::spare_room`].
+    spares_room: bool,
 
     // Durability.
     journal: Journal,

@@ -459,6 +459,7 @@ impl Store {
             windows: Windows::new(slots, zeroed, reach),
             quarantined,
             thin: None,
+            spares_room: false,
             ops: Ops::new(),
             backlog: VecDeque::with_capacity(BACKLOG_ROOM),
             flusher: Flusher::new(),

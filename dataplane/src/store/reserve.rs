@@ -60,12 +60,20 @@ impl Store {
                 cover: Cover::Base,
                 ..
             }) if usize::from(span.count) == BLOCKS_PER_EXTENT && is_coded() => reserve.by_trims,
-            _ if self.windows.free() <= self.slots() / SPARED_SHARE && self.overwrites_snapshot(i) => {
+            _ if self.spares_room
+                && self.windows.free() <= self.slots() / SPARED_SHARE
+                && self.overwrites_snapshot(i) =>
+            {
                 return true;
             }
             _ => reserve.by_data,
         };
         self.windows.free() <= kept
+    }
+
+    /// Sets whether overwrites of a snapshot's data stop early. That is of no use while snapshots are deleted to make room.
+    pub fn spare_room(&mut self, spares_room: bool) {
+        self.spares_room = spares_room;
     }
 
     /// Whether an operation is a guest's change of an extent that has a record from before a snapshot.

@@ -385,7 +385,12 @@ impl Site {
             .create(true)
             .append(true)
             .open(self.path(&format!("{name}.log")));
-        let server = Owned::server(self.command(&line).envs(environment.iter().cloned()).stdout(Stdio::null()).stderr(log.unwrap()));
+        let server = Owned::server(
+            self.command(&line)
+                .envs(environment.iter().cloned())
+                .stdout(Stdio::null())
+                .stderr(log.unwrap()),
+        );
         self.node(name).process = Some(server);
     }
 

@@ -32,7 +32,12 @@ fn a_linux_guest_gives_memory_back_moves_and_fails_over() {
 }
 
 /// Starts the VM `web` on the second node, with a new volume and a shell script. Returns the path of its serial log.
-pub(super) fn start(cluster: &Cluster, vmm: VmmKind, (kernel, initramfs): (&Path, &Path), script: &str) -> String {
+pub(super) fn start(
+    cluster: &Cluster,
+    vmm: VmmKind,
+    (kernel, initramfs): (&Path, &Path),
+    script: &str,
+) -> String {
     let script: String = script.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (path, serial) = (cluster.str("vm.toml"), cluster.str("web.serial"));
     let text = format!(
@@ -54,7 +59,12 @@ pub(crate) fn live(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     let mut plan = Plan::on(net);
     plan.flags.push("--memory=2G".into());
     let mut cluster = plan.start(3, 3);
-    let serial = start(&cluster, vmm, (kernel, initramfs), &format!("MIB={FILLED_MIB}\n{SCRIPT}"));
+    let serial = start(
+        &cluster,
+        vmm,
+        (kernel, initramfs),
+        &format!("MIB={FILLED_MIB}\n{SCRIPT}"),
+    );
     let log = || String::from_utf8_lossy(&std::fs::read(&serial).unwrap_or_default()).into_owned();
 
     let memory = guest_memory(cluster.vmm(2, "web").unwrap().pid);

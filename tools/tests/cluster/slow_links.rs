@@ -13,7 +13,10 @@ fn a_large_change_is_committed_over_slow_links_and_others_follow() {
     let cluster = plan.start(3, 3);
     for node in 1..=3 {
         let space = cluster.space(node);
-        run(&format!("tc -n {space} qdisc add dev eth0 root tbf rate 10mbit burst 64k latency 100ms")).unwrap();
+        run(&format!(
+            "tc -n {space} qdisc add dev eth0 root tbf rate 10mbit burst 64k latency 100ms"
+        ))
+        .unwrap();
     }
     cluster.run(2, &words("volume create large --size 16T"));
     cluster.run(3, &words("volume create small --size 4M"));

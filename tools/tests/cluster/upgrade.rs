@@ -77,7 +77,9 @@ fn a_linux_guest_keeps_its_data_while_the_last_release_is_upgraded_in_place() {
     std::fs::remove_file(&installed).unwrap();
     install(&installed, 1);
     cluster.run(1, &words("cluster upgrade --pause-max 100000"));
-    cluster.wait(1, "the format is raised", |status| status["format"] == unibody_state::FORMAT);
+    cluster.wait(1, "the format is raised", |status| {
+        status["format"] == unibody_state::FORMAT
+    });
     assert_eq!(cluster.boots_after_work("web"), 1);
     cluster.wait_whole(1);
     cluster.move_vm("web", 3);

@@ -12,7 +12,10 @@ fn wait_for_alert(cluster: &Cluster, count: usize) -> String {
         waiting.count() == count
     });
     let mut warnings = each(&status["warnings"]).filter_map(|one| one.as_str());
-    warnings.find(|text| text.starts_with("Guests wait for room")).unwrap().into()
+    warnings
+        .find(|text| text.starts_with("Guests wait for room"))
+        .unwrap()
+        .into()
 }
 
 #[test]
@@ -60,9 +63,14 @@ fn guests_wait_for_room_and_the_alert_says_how_to_make_it() {
     wait_for_alert(&cluster, 1);
     assert!(cluster.guest_is_silent("web") && run("snapshot list hog").contains("week"));
 
-    let command = alert.split('`').find(|part| part.contains("snapshot delete")).unwrap();
+    let command = alert
+        .split('`')
+        .find(|part| part.contains("snapshot delete"))
+        .unwrap();
     run(command.strip_prefix("unibody ").unwrap());
     assert_eq!(cluster.guest_says("web"), "wrote");
-    let status = cluster.wait(1, "nothing waits", |status| volume(status, "web")["waiting"].is_null());
+    let status = cluster.wait(1, "nothing waits", |status| {
+        volume(status, "web")["waiting"].is_null()
+    });
     assert_eq!(volume(&status, "web")["counters"]["errors_no_space"], 0);
 }

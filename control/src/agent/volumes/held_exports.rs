@@ -57,6 +57,8 @@ impl Volumes {
     pub(super) fn follow_format(&self, context: &Context, state: &State) {
         let has_moves = state.format >= FORMAT_WITH_MIGRATION && !context.is_alone();
         self.sessions.has_moves.store(has_moves, Ordering::Relaxed);
+        let keeps_snapshots = &context.plane.pressure().keeps_snapshots;
+        keeps_snapshots.store(!state.deletes_snapshots_early(), Ordering::Relaxed);
         // Before `FORMAT_WITH_KEYS`, the node can be downgraded to a release that renews no sockets.
         if let Some(host) = context
             .host

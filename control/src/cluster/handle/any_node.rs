@@ -100,6 +100,8 @@ impl AnyNode for ClusterNode {
         let request = LocalRequest::Cut {
             volumes: volumes.to_vec(),
             purpose: purpose.clone(),
+            time: (state.format >= unibody_state::FORMAT_WITH_SAFE_DEFAULTS)
+                .then(|| self.time(&state).latest),
         };
         let answer = self.runtime.block_on(self.handle.ask(&state, node, request));
         answer.map(drop).map_err(Failed::Other)

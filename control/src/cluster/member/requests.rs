@@ -79,7 +79,11 @@ impl Member {
                     UserRequest { act, reply },
                 );
             }
-            LocalRequest::Cut { volumes, purpose } => return self.cut(volumes, purpose, reply),
+            LocalRequest::Cut {
+                volumes,
+                purpose,
+                time,
+            } => return self.cut(volumes, purpose, time, reply),
             LocalRequest::Survey { survey } => return self.survey(survey, reply),
             // After these first two words, a leader of version 0.4.0 keeps all runs on its own node.
             LocalRequest::Backups { .. } => Err(NodeError::Wrong(

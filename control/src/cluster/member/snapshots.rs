@@ -18,7 +18,13 @@ fn answer_later(reply: Sender<LocalAnswer>, work: impl FnOnce() -> LocalAnswer +
 }
 
 impl Member {
-    pub(super) fn cut(&mut self, volumes: Vec<Named>, purpose: Purpose, reply: Sender<LocalAnswer>) {
+    pub(super) fn cut(
+        &mut self,
+        volumes: Vec<Named>,
+        purpose: Purpose,
+        time: Option<u64>,
+        reply: Sender<LocalAnswer>,
+    ) {
         let is_restore = matches!(purpose, Purpose::Restore { .. });
         let state = &self.agent.view.state;
         let vm = volumes.iter().find(|volume| {
@@ -44,7 +50,7 @@ impl Member {
             }
         };
         let cutting = match volumes.into_iter().map(owned).collect() {
-            Ok(owned) => Cutting::new(&self.agent.context.plane, owned, purpose),
+            Ok(owned) => Cutting::new(&self.agent.context.plane, owned, purpose).not_before(time),
             Err(why) => return drop(reply.send(Err(why))),
         };
         let (store, inputs) = (Arc::clone(&self.context.store), self.context.inputs.clone());

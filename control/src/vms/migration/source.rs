@@ -327,6 +327,10 @@ impl<'a> Source<'a> {
         }
         for (export, volume) in self.exports.iter().zip(&self.note.volumes) {
             if export.handle.has_waiting() {
+                // The VMM may be stopping a queue, which for a move would last until these requests are served.
+                self.exports
+                    .iter()
+                    .for_each(|export| export.handle.set_moving(false));
                 return Err(format!(
                     "requests to its disk {} wait for room or copies: see `unibody status`",
                     volume.config.name

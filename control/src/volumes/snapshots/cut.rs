@@ -29,6 +29,8 @@ pub(crate) struct Cutting {
     /// The volumes, and the generations in which the node owns them.
     volumes: Vec<(Named, u32)>,
     purpose: Purpose,
+    /// The time by the clocks of other nodes, seconds since 1970. If this node's clock is behind, its snapshot would end early.
+    not_before: Option<u64>,
 }
 
 impl Cutting {
@@ -41,7 +43,12 @@ impl Cutting {
                 .map(|(named, _, generation)| (named, generation))
                 .collect(),
             purpose,
+            not_before: None,
         }
+    }
+
+    pub(crate) fn not_before(self, not_before: Option<u64>) -> Self {
+        Cutting { not_before, ..self }
     }
 
     /// Cuts the volumes and has the command committed. `commit` fails if the outcome is not known. The call blocks.
@@ -98,7 +105,9 @@ impl Cutting {
         let command = SnapshotCommand::Cut {
             purpose: self.purpose,
             parts: self.volumes.into_iter().zip(&versions).map(part).collect(),
-            time: crate::clock::Time::now(&[]).latest,
+            time: crate::clock::Time::now(&[])
+                .latest
+                .max(self.not_before.unwrap_or(0)),
             random: random(),
         };
         commit(Command::Snapshots(command))?.map_err(|refused| {

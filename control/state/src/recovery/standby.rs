@@ -121,8 +121,15 @@ impl State {
 
     /// A volume of a point that has lost data, itself or in a base, if there is one.
     pub fn damaged_in<'a>(&self, point: &'a RecoveryPoint) -> Option<&'a String> {
+        // Older formats do not record that a run has written over the damage of a base.
+        let judged = if self.format < crate::FORMAT_WITH_SAFE_DEFAULTS {
+            1
+        } else {
+            usize::MAX
+        };
         let is_damaged = |name: &&String| {
             self.with_unmended_bases(name)
+                .take(judged)
                 .any(|(_, volume)| volume.is_damaged())
         };
         point.snapshots.keys().find(is_damaged)

@@ -42,8 +42,8 @@ impl Line {
 #[derive(Default)]
 pub(super) struct Waiting {
     lines: [Line; 2],
-    /// The queue is being stopped, and its next start will take them again.
-    are_logged: bool,
+    /// The queue is being stopped.
+    is_stopping: bool,
 }
 
 impl Waiting {
@@ -52,13 +52,14 @@ impl Waiting {
     }
 
     /// Notes that the queue is being stopped.
-    pub(super) fn stop(&mut self, queue: &Queue) {
-        self.are_logged = queue.has_log() && !queue.shared().is_moving();
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
     }
 
     /// How many requests may be unanswered when the queue stops.
     pub(super) fn may_stay(&self, queue: &Queue) -> usize {
-        match self.are_logged || queue.shared().is_abandoned() {
+        let are_logged = self.is_stopping && queue.has_log() && !queue.shared().is_moving();
+        match are_logged || queue.shared().is_abandoned() {
             true => self.lines.iter().map(|line| line.aside.len()).sum(),
             false => 0,
         }

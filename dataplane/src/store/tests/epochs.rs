@@ -172,6 +172,7 @@ fn a_flush_does_not_clear_the_mark_of_a_write_that_ended_after_it_began() {
 fn overwrites_of_a_snapshot_leave_the_last_slots_to_new_data() {
     let (mut rig, _) = Rig::open(formatted(32 << 20, 64 << 10), 1);
     rig.store.windows.has_reserve = true;
+    rig.store.spare_room(true);
     assert!(matches!(rig.ask(header(1, 0), Request::Seal), Reply::Sealed(_)));
     assert_eq!(
         rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1))),

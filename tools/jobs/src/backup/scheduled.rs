@@ -89,9 +89,13 @@ fn tend(
         .zip(calendar.kept(&times, schedule.keep, schedule.since));
     // The new backup stays, whatever the clocks have said.
     let mut kept = Vec::from_iter(judged.map(|(backup, is_kept)| is_kept || backup.id == new.id));
-    let now = sure_time(target)?;
+    // With a clock in doubt all backups stay, and are still checked.
+    let now = sure_time(target);
     for (kept, &[time, next]) in kept.iter_mut().zip(times.array_windows()) {
-        *kept |= calendar.is_promised((time, next), schedule.keep, now);
+        *kept |= now
+            .as_ref()
+            .ok()
+            .is_none_or(|&now| calendar.is_promised((time, next), schedule.keep, now));
     }
     let others = (backups.iter().zip(&kept)).filter(|(backup, is_kept)| **is_kept && backup.id != new.id);
     let others = Vec::from_iter(others.map(|(backup, _)| (*backup).clone()));
@@ -114,6 +118,7 @@ fn tend(
         // The new backup may share the damage, so this run is repeated.
         check(&sample, SAMPLE_PERCENT).context("a sample of the repository has failed its check")?;
     }
+    now?;
     let forgotten = forget(repository, &backups, kept).with_context(not_freed)?;
     let prunes = match schedule.when.every {
         Some(_) => is_first_of(PRUNES, &calendar, &times),

@@ -33,7 +33,8 @@ pub(super) fn slow_system_disk(w: &mut World) -> Outcome {
 /// All nodes share 50 Mbit/s. That needs a network of their own, and so root.
 pub(super) fn slow_links(w: &mut World) -> Outcome {
     if w.site.has_own_network {
-        w.site.files("tc qdisc add dev lo root tbf rate 50mbit burst 256k latency 100ms");
+        w.site
+            .files("tc qdisc add dev lo root tbf rate 50mbit burst 256k latency 100ms");
         meanwhile(w);
         w.site.files("tc qdisc delete dev lo root");
     }
@@ -64,22 +65,31 @@ pub(super) fn wrong_clock(w: &mut World) -> Outcome {
         restart_with(w, node, &environment);
     }
     let (volume, before, during) = (w.pick(&w.names()), w.site.name("s"), w.site.name("s"));
-    w.site.ask(&format!("snapshot create {volume} {before} --for 7d"))?;
+    w.site
+        .ask(&format!("snapshot create {volume} {before} --for 7d"))?;
     let offset = w.pick(&["+365d", "-365d"]);
     set_clock(w, offset);
     let wait_for_notice = |w: &mut World, is_shown: bool| {
-        w.until("the status knows the clock", |w| w.status.to_string().contains("clock has jumped") == is_shown);
+        w.until("the status knows the clock", |w| {
+            w.status.to_string().contains("clock has jumped") == is_shown
+        });
         // The leader looks for snapshots to delete every two seconds.
         (0..6).for_each(|_| linger(w));
     };
     wait_for_notice(w, true);
-    let is_taken = w.site.ask(&format!("snapshot create {volume} {during} --for 7d")).is_ok();
+    let is_taken = w
+        .site
+        .ask(&format!("snapshot create {volume} {during} --for 7d"))
+        .is_ok();
     set_clock(w, "+0");
     wait_for_notice(w, false);
     until_served(w);
     let list = w.site.ask(&format!("snapshot list {volume}"))?;
     for name in [before].into_iter().chain(is_taken.then_some(during)) {
-        assert!(each(&list["snapshots"]).any(|one| one["name"] == name), "snapshot {name} is gone: {list}");
+        assert!(
+            each(&list["snapshots"]).any(|one| one["name"] == name),
+            "snapshot {name} is gone: {list}"
+        );
         w.site.ask(&format!("snapshot delete {volume} {name}")).ok();
     }
     // A killed node would leave files of libfaketime behind.
