@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use crate::mover::processor::Processor;
 pub use crate::mover::{Copying, DOWNTIME_MS, Frozen, Offer};
 use crate::mover::{seed, unmovable};
-use crate::{Accel, Mover, Phase, RuntimeRoot, Vmm, VmmError};
+use crate::{Accel, Mover, Phase, RuntimeRoot, VmSpec, Vmm, VmmError};
 
 /// The adapter of a VM that runs.
 fn running(root: &RuntimeRoot, name: &str) -> Result<Box<dyn Vmm>, VmmError> {
@@ -24,6 +24,12 @@ fn mover(vmm: &dyn Vmm) -> Result<&dyn Mover, VmmError> {
         )
     };
     vmm.mover().ok_or_else(|| unmovable(why()))
+}
+
+/// Whether a VM cannot move for as long as it keeps its process. This may ask the VMM.
+pub fn is_impossible(vmm: &dyn Vmm, spec: &VmSpec) -> bool {
+    let checked = mover(vmm).and_then(|mover| mover.check_source(spec));
+    matches!(checked, Err(VmmError::Move(_)))
 }
 
 /// Describes a running VM, and makes it ready to be sent. That may give it a new process.
@@ -52,7 +58,7 @@ pub fn offer(root: &RuntimeRoot, name: &str, frozen: &mut Option<Frozen>) -> Res
 /// The reason, and what to do.
 pub fn check_runs(root: &RuntimeRoot, name: &str) -> Result<(), VmmError> {
     let vmm = running(root, name)?;
-    mover(&*vmm)?;
+    mover(&*vmm)?.check_source(&root.spec(name)?)?;
     match vmm.status(name)?.phase {
         Phase::Running => Ok(()),
         Phase::Paused => Err(unmovable(format!(

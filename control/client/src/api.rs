@@ -269,7 +269,7 @@ pub struct VmSummary {
     /// Whether its guest agent answers, if it runs with `agent = true`. Only in the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<bool>,
-    /// It runs under a VMM that has no live migration. Only in the status.
+    /// It runs under a VMM that cannot live-migrate it. Only in the status.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_migration: bool,
 }

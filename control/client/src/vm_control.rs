@@ -176,7 +176,7 @@ pub struct GuestReport {
     pub addresses: BTreeMap<String, Vec<String>>,
     /// Whether it has a TPM.
     pub tpm: bool,
-    /// Its VMM has no live migration.
+    /// Its VMM cannot live-migrate it.
     pub lacks_migration: bool,
 }
 

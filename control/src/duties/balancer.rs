@@ -14,6 +14,7 @@ use unibody_state::{
 
 use crate::clock::now;
 use crate::cluster::Reports;
+use crate::cluster::handle::ask::Reported;
 use crate::cluster::handle::{ClusterHandle, usage};
 use crate::cluster::leader::fit::Question;
 use crate::failure::name_of;
@@ -94,6 +95,12 @@ fn followers(state: &State, old: &Usage, new: &Usage) -> BTreeSet<String> {
     volumes
 }
 
+/// Whether a move of a VM is sure to fail. The attempt would keep two nodes from other moves for a while.
+fn lacks_migration(reported: &Reported, name: &str) -> bool {
+    let mut guests = reported.values().filter_map(|status| status.guests.get(name));
+    guests.any(|guest| guest.lacks_migration)
+}
+
 /// The next plan. The nodes are asked only about the VMs that it would move.
 pub(crate) async fn plan(
     handle: &ClusterHandle,
@@ -122,6 +129,17 @@ pub(crate) async fn plan(
             return Ok(plan);
         };
         let (vm, nodes) = (&state.vms[name], state.servers().map(|(node, _)| *node).collect());
+        let reported = handle.disk_reports(state).await;
+        if lacks_migration(&reported, name) {
+            let why = "its VMM can not live-migrate it";
+            lacks.extend(
+                state
+                    .nodes
+                    .keys()
+                    .map(|&node| ((name.clone(), node), why.to_owned())),
+            );
+            continue;
+        }
         let survey = handle
             .survey(
                 state,

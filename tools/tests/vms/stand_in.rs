@@ -7,7 +7,7 @@ use serde_json::Value;
 use unibody_harness::{each, skip};
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run, wait};
+use super::common::{Cluster, can_run, vm, wait};
 use super::named::{Vmms, restart, swap};
 
 /// Gives the test a `/dev` with an empty file as `kvm`, and only the firmware of the makers' package.
@@ -39,7 +39,7 @@ fn the_adapter_of_cloud_hypervisor_speaks_its_api() {
     let program: &str = files.write("program", include_str!("stand_in.py")).leak();
     files.write("version", "53.0");
     cluster.environment = vec![("UNIBODY_CLOUD_HYPERVISOR", program)];
-    restart(&mut cluster, &[1]);
+    restart(&mut cluster, &[1, 2]);
     // Returns the requests since the last call.
     let requests = || {
         let text = fs::read_to_string(files.path().join("requests")).unwrap();
@@ -90,6 +90,20 @@ fn the_adapter_of_cloud_hypervisor_speaks_its_api() {
     );
     assert_eq!(changed[2].1["id"], changed[3].1["id"]);
 
+    // Version 53 would hand a guest with a NIC wrong bytes.
+    let text = "name = 'nic'\nmemory = '32M'\nvolumes = [{ name = 'more' }]\nnetworks = [{ tap = 'lo' }]";
+    let file = files.write("nic", text);
+    cluster.run(
+        1,
+        &["vm", "start", &file, "--vmm", "cloud-hypervisor", "--on", "n1"],
+    );
+    cluster.refuses(1, &["vm", "migrate", "nic"], "can not migrate a VM with a NIC");
+    cluster.wait(1, "the balancer knows that", |status| {
+        vm(status, "nic")["lacks_migration"] == true
+    });
+    assert_eq!(names(&requests()), "vm.create vm.boot");
+    cluster.run(1, &["vm", "stop", "nic"]);
+
     // The node asks for the version again when the program changes.
     files.write("version", "48.0.0");
     files.write("program", include_str!("stand_in.py"));
@@ -112,7 +126,7 @@ fn the_adapter_of_cloud_hypervisor_speaks_its_api() {
     assert!(
         cluster
             .run(1, &["vm", "status", "web"])
-            .contains("install version 53")
+            .contains("install version 54")
     );
 
     cluster.run(1, &["vm", "set", "web", "--cpus", "2"]);

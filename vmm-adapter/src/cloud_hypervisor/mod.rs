@@ -43,6 +43,8 @@ const BINARY: Binary = Binary {
 const VERSION_WITH_ADDRESSES: u32 = 52;
 /// The first version that can leave a guest paused after a move.
 const VERSION_WITH_MOVES: u32 = 53;
+/// The first version that copies all pages of the frames which a guest receives during a move.
+const VERSION_WITH_NIC_MOVES: u32 = 54;
 /// Paths of the firmware that boots a disk, tried in this order. Cloud Hypervisor does not include one.
 const FIRMWARE: [&str; 7] = [
     "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
@@ -158,9 +160,8 @@ impl Vmm for CloudHypervisor {
         let gaps = jail::expected_gaps(&self.root, &self.profile, &binary, accel, false);
         let mut probe = Probe::new(&self.profile, binary, version, (accel, reason), gaps);
         probe.outdated = outdated(&probe.version);
-        probe
-            .features
-            .retain(|has| *has != Feature::Move || probe.outdated.is_none());
+        let has_moves = major(&probe.version).is_none_or(|major| major >= VERSION_WITH_MOVES);
+        probe.features.retain(|has| *has != Feature::Move || has_moves);
         Ok(probe)
     }
 
@@ -328,12 +329,13 @@ fn major(version: &str) -> Option<u32> {
 
 /// What an old version cannot do. It still runs guests, as it always has.
 fn outdated(version: &str) -> Option<String> {
-    let addresses = match major(version)? {
+    let lacks = match major(version)? {
         ..VERSION_WITH_ADDRESSES => ", and a guest's PCI addresses change when a disk is added or removed",
         VERSION_WITH_ADDRESSES..VERSION_WITH_MOVES => "",
+        VERSION_WITH_MOVES..VERSION_WITH_NIC_MOVES => " for VMs with a NIC",
         _ => return None,
     };
     Some(format!(
-        "{version} has no live migration{addresses}: install version {VERSION_WITH_MOVES} or later"
+        "{version} has no live migration{lacks}: install version {VERSION_WITH_NIC_MOVES} or later"
     ))
 }

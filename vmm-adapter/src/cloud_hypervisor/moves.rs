@@ -17,7 +17,7 @@ use super::api::Api;
 use super::messages::{
     COMPLETE_PAUSED, CONFIG, MEMORY, MEMORY_FD, Message, START, STATE, answer_ok, await_ok,
 };
-use super::{CloudHypervisor, VERSION_WITH_MOVES, major};
+use super::{CloudHypervisor, VERSION_WITH_MOVES, VERSION_WITH_NIC_MOVES, major};
 use crate::mover::{
     BUFFER, Copying, DOWNTIME_MS, Frozen, Offer, STEP_TIMEOUT, accept, free_socket, pump, seed, unmovable,
     with_timeouts,
@@ -46,14 +46,21 @@ fn unexpected(code: impl std::fmt::Display) -> VmmError {
     ))
 }
 
-fn check_version(api: &Api<'_>) -> Result<(), VmmError> {
+/// Refuses a running VMM that would not move this guest intact.
+fn check_version(api: &Api<'_>, has_nic: bool) -> Result<(), VmmError> {
     let version = api.call("vmm.ping", |client| client.vmm_ping_get())?.version;
-    match major(&version) >= Some(VERSION_WITH_MOVES) {
-        true => Ok(()),
-        false => Err(unmovable(format!(
-            "Cloud Hypervisor {version} can not migrate guests safely: use version {VERSION_WITH_MOVES} or later"
-        ))),
-    }
+    let problem = match major(&version) {
+        Some(VERSION_WITH_NIC_MOVES..) => return Ok(()),
+        Some(VERSION_WITH_MOVES..) if !has_nic => return Ok(()),
+        Some(VERSION_WITH_MOVES..) => {
+            "can not migrate a VM with a NIC, because it does not copy all that the guest receives meanwhile, and the \
+             guest would read wrong bytes"
+        }
+        _ => "can not migrate guests safely",
+    };
+    Err(unmovable(format!(
+        "Cloud Hypervisor {version} {problem}: install version {VERSION_WITH_NIC_MOVES} or later, and reboot the VM"
+    )))
 }
 
 /// In glibc 2.33 to 2.38, `fstat` makes a system call that the seccomp filter of the VMM's migration thread does not allow.
@@ -141,10 +148,14 @@ fn freeze(
 }
 
 impl Mover for CloudHypervisor {
+    fn check_source(&self, spec: &VmSpec) -> Result<(), VmmError> {
+        check_version(&Api::new(&self.root.vm(&spec.name))?, !spec.networks.is_empty())
+    }
+
     /// Makes sure that the VMM uses the page log. It forgets that when it reconnects, and learns it again only by a revival.
     fn offer(&self, spec: &VmSpec, _: Accel, frozen: &mut Option<Frozen>) -> Result<Value, VmmError> {
         let dir = self.root.vm(&spec.name);
-        check_version(&Api::new(&dir)?)?;
+        self.check_source(spec)?;
         check_libc(dir.require_running()?.process.pid)?;
         // A revival needs the program and the files of the VM, which may have gone since its start.
         self.check(spec)?;
@@ -181,6 +192,8 @@ impl Mover for CloudHypervisor {
 
     fn receive(&self, offer: &Offer, from: &mut dyn Read, on_start: &dyn Fn(u32)) -> Result<(), VmmError> {
         load(self, &offer.spec, &offer.seed, |process, vmm, here| {
+            // The source may run a release that does not refuse this.
+            self.check_source(&offer.spec).map_err(io::Error::other)?;
             on_start(process.pid);
             loop {
                 let message = Message::read(from)?;
@@ -331,7 +344,8 @@ fn load(
 ) -> Result<(), VmmError> {
     let dir = &adapter.root.vm(&spec.name);
     let loaded = adapter.launch(dir, spec, Some(seed), |process, here| {
-        check_version(&Api::new(dir)?)?;
+        // Loading a guest is safe with a NIC too, and a revival must not fail for that.
+        check_version(&Api::new(dir)?, false)?;
         let (path, url) = free_socket(dir)?;
         let wait = || {
             let mut api = Api::new(dir)?;

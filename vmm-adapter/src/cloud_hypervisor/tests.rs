@@ -19,9 +19,10 @@ fn an_old_version_is_told_what_it_lacks() {
     assert!(
         notice("v52.1")
             .unwrap()
-            .contains("live migration: install version 53")
+            .contains("live migration: install version 54")
     );
-    for current in ["v53.0", "v53.0-12-gabcdef-dirty", "v100.0", "my-branch"] {
+    assert!(notice("v53.1").unwrap().contains("for VMs with a NIC"));
+    for current in ["v54.0", "v54.0-12-gabcdef-dirty", "v100.0", "my-branch"] {
         assert_eq!(notice(current), None, "{current}");
     }
 }

@@ -29,6 +29,10 @@ pub(crate) const POLL: Duration = Duration::from_millis(1);
 /// The steps of a migration under one VMM. The functions of [`crate::migration`] with the same names describe them.
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "see there")]
 pub trait Mover {
+    /// Refuses, with [`VmmError::Move`], a VM that its present process can never send.
+    fn check_source(&self, _spec: &VmSpec) -> Result<(), VmmError> {
+        Ok(())
+    }
     /// Returns [`Offer`]'s `hardware`.
     fn offer(
         &self,

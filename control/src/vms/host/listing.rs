@@ -5,13 +5,14 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use unibody_client::definition::Definition;
 use unibody_client::text::chain;
 use unibody_client::vm_control::GuestReport;
-use unibody_vmm_adapter::{Accel, Feature, Phase, VmSpec, VmState, Vmm, secure_firmware};
+use unibody_vmm_adapter::{Accel, Feature, Phase, VmSpec, VmState, Vmm, migration, secure_firmware};
 
 use super::{Host, lock, say_lost, small_pages};
 use crate::vm_host::VmHost;
@@ -45,6 +46,8 @@ pub(super) struct Quiet {
     log_bytes: u64,
     cpu_percent: u32,
     since: Instant,
+    /// Its VMM has said that it cannot move this guest.
+    lacks_migration: AtomicBool,
     /// The definition that `spec` was last compared with, and the result.
     pending: Mutex<(String, Vec<String>)>,
 }
@@ -139,7 +142,8 @@ impl Host {
             agent: addresses.as_ref().map(Option::is_some),
             addresses: addresses.flatten().unwrap_or_default(),
             tpm: guest.spec.boot.tpm.is_some(),
-            lacks_migration: !guest.state.vmm.has(Feature::Move),
+            lacks_migration: !guest.state.vmm.has(Feature::Move)
+                || guest.lacks_migration.load(Ordering::Relaxed),
         })
     }
 
@@ -199,6 +203,7 @@ impl Host {
                 log_bytes,
                 cpu_percent,
                 since,
+                lacks_migration: AtomicBool::new(false),
                 pending: Mutex::default(),
             })
         });
@@ -214,6 +219,10 @@ impl Host {
         if matches!(phase, Ok(Phase::Ended(_))) {
             self.disturb(name);
             return false;
+        }
+        if let Some(quiet) = quiet.as_ref().filter(|_| phase.is_ok()) {
+            let is_impossible = migration::is_impossible(&*vmm, &quiet.spec);
+            quiet.lacks_migration.store(is_impossible, Ordering::Relaxed);
         }
         // The attempt at the time of the export may have failed.
         let unreached = self.root.renew_sockets(name).err();
