@@ -125,6 +125,26 @@ pub enum VmmError {
     /// A move has failed, or is not possible.
     #[error("{0}")]
     Move(String),
+    /// A guest was asked to shut down, and may still do so.
+    #[error(
+        "the guest of VM {name} has not shut down within {seconds} s, and may still do so; `unibody vm kill {name}` cuts its power"
+    )]
+    StillRuns {
+        /// The VM.
+        name: String,
+        /// The time that it had.
+        seconds: u64,
+    },
+    /// A guest cannot be asked to shut down.
+    #[error(
+        "VM {name} runs under {kind}, which has no power button: use `unibody vm kill {name}`, or add `--timeout 0`"
+    )]
+    NoButton {
+        /// The VM.
+        name: String,
+        /// Its VMM.
+        kind: VmmName,
+    },
     /// The wait for a guest was cancelled.
     #[error("cancelled, because the VM is being stopped")]
     Cancelled,

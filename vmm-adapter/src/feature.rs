@@ -86,7 +86,7 @@ impl Feature {
             Feature::Variables => "saved UEFI variables",
             Feature::VhostNet => "vhost-net",
             Feature::Balloon => "free page reporting",
-            Feature::Shutdown => "power button, so stopping the VM is a power cut",
+            Feature::Shutdown => "power button, so only `vm kill` stops the VM",
             Feature::Reconnect => "reconnection to disks, so a restart of the node restarts the VM",
             Feature::HotPlug => "hot plug of disks",
             Feature::Pause => "pause",

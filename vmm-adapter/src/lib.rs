@@ -39,7 +39,6 @@ mod user_data;
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::time::Duration;
 
 pub use accel::{Accel, auto_accelerator};
 pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
@@ -49,6 +48,7 @@ pub use feature::Feature;
 pub use jail::companion::{confine_self, confine_tool};
 pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
 pub use kind::{Firmware, VmmKind, VmmName};
+pub use lifecycle::ASK_INTERVAL;
 pub use mover::Mover;
 pub use process::{Process, reset_oom_score};
 pub use profile::{Profile, VMM_DIR_ENV};
@@ -200,8 +200,8 @@ pub trait Vmm: Send + Sync {
     /// process is left running.
     fn start(&self, spec: &VmSpec) -> Result<Started, VmmError>;
 
-    /// Asks the guest to power off, and kills the VM if that takes longer than `timeout`. If the timeout is cancelled, the VM
-    /// is not killed.
+    /// Asks the guest to power off, and kills the VM if that takes longer than `timeout`. If the timeout is cancelled or
+    /// [sparing](Timeout::sparing), the VM is not killed, and the call fails.
     ///
     /// # Errors
     /// The VM runs under another VMM or cannot be killed, the timeout was cancelled, or the guest is paused and cannot
@@ -300,11 +300,11 @@ pub fn fuzz_spec(data: &[u8]) {
 ///
 /// # Errors
 /// `to` cannot run the VM (then the VM still runs), or [`Vmm::stop`] or [`Vmm::start`] fails.
-pub fn swap(
+pub fn swap<'a>(
     spec: &VmSpec,
     from: &dyn Vmm,
     to: &dyn Vmm,
-    timeout: Duration,
+    timeout: impl Into<Timeout<'a>>,
 ) -> Result<(Stopped, Started), VmmError> {
     spec.check()?;
     to.rehearse(spec)?;

@@ -18,6 +18,10 @@ use crate::{Accel, Phase, Profile, Stopped, Timeout, VmStatus, VmmError, VmmName
 
 /// How long a killed process may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for a VMM to exit after it has closed its API.
+const EXIT_TIME: Duration = Duration::from_secs(2);
+/// A guest is asked to shut down again after this time. One that is still booting misses the request.
+pub const ASK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The parameters of a start. The specification has been checked.
 pub(crate) struct Launch<'a> {
@@ -176,13 +180,13 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Asks the guest to power off by `ask`, and kills the VM if it still runs when the timeout ends. The VM is not killed if the
-/// timeout is cancelled, or if the guest could not be asked because one of its volumes is not served.
+/// timeout is [sparing](Timeout::sparing) or cancelled, or if the guest could not be asked because one of its volumes is not served.
 pub(crate) fn stop(
     root: &RuntimeRoot,
     vmm: &VmmName,
     name: &str,
     timeout: Timeout<'_>,
-    ask: impl FnOnce(&VmDir) -> Result<(), VmmError>,
+    ask: impl Fn(&VmDir) -> Result<(), VmmError>,
 ) -> Result<Stopped, VmmError> {
     let dir = root.vm(name);
     let _lock = match dir.lock() {
@@ -192,20 +196,34 @@ pub(crate) fn stop(
     let Some(process) = running_process(&dir, vmm)? else {
         return Ok(Stopped::WasNotRunning);
     };
-    match ask(&dir) {
-        Ok(()) if process.wait(timeout) => return Ok(Stopped::Graceful),
-        // The guest is intact, and can be asked as soon as its volume is served.
-        Err(error @ VmmError::Volume { .. }) => return Err(error),
-        // A VMM that does not answer has to be killed. The reason does not matter.
-        _ => {}
-    }
-    if !process.is_alive() {
+    let deadline = timeout.deadline();
+    let left = || deadline.saturating_duration_since(Instant::now());
+    let failure = loop {
+        match ask(&dir) {
+            Ok(()) if process.wait(timeout.lasting(left().min(ASK_INTERVAL))) => {
+                return Ok(Stopped::Graceful);
+            }
+            Ok(()) if left().is_zero() || timeout.is_cancelled() => break None,
+            Ok(()) => {}
+            // The guest is intact, and can be asked as soon as its volume is served.
+            Err(error @ VmmError::Volume { .. }) => return Err(error),
+            Err(error) => break Some(error),
+        }
+    };
+    // A VMM that is about to exit does not answer.
+    if !process.is_alive() || failure.is_some() && process.wait(timeout.lasting(left().min(EXIT_TIME))) {
         return Ok(Stopped::Graceful);
     }
     if timeout.is_cancelled() {
         return Err(VmmError::Cancelled);
     }
-    kill(root, vmm, name)
+    match timeout.kills() {
+        true => kill(root, vmm, name),
+        false => Err(failure.unwrap_or_else(|| VmmError::StillRuns {
+            name: name.to_owned(),
+            seconds: timeout.seconds(),
+        })),
+    }
 }
 
 /// Kills the VM. This takes no lock, because it must work while another command is waiting for the VM.
@@ -394,18 +412,33 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = RuntimeRoot::new(dir.path());
         let process = launch(dir.path(), "", &["sleep", "60"], |_| Ok(())).unwrap();
-        let stop = |error| stop(&root, &VMM, "a", Duration::ZERO.into(), |_| Err(error));
-        let (volume, problem) = ("v".into(), "nothing serves it".into());
+        let stop = |error: fn() -> VmmError| stop(&root, &VMM, "a", Duration::ZERO.into(), |_| Err(error()));
         assert!(matches!(
-            stop(VmmError::Volume { volume, problem }),
+            stop(|| VmmError::volume("v", "nothing serves it")),
             Err(VmmError::Volume { .. })
         ));
         assert!(process.is_alive());
         assert_eq!(
-            stop(VmmError::Cancelled).unwrap(),
+            stop(|| VmmError::Cancelled).unwrap(),
             Stopped::Killed,
             "the VMM did not answer"
         );
+    }
+
+    #[test]
+    fn a_sparing_stop_kills_neither_a_slow_guest_nor_a_silent_vmm() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = RuntimeRoot::new(dir.path());
+        let process = launch(dir.path(), "", &["sleep", "60"], |_| Ok(())).unwrap();
+        let timeout = Timeout::from(Duration::ZERO).sparing();
+        let slow = stop(&root, &VMM, "a", timeout, |_| Ok(()));
+        assert!(matches!(slow, Err(VmmError::StillRuns { .. })));
+        let silent = stop(&root, &VMM, "a", timeout, |_| {
+            Err(VmmError::Machine("silent".into()))
+        });
+        assert!(matches!(silent, Err(VmmError::Machine(_))));
+        assert_eq!(kill(&root, &VMM, "a").unwrap(), Stopped::Killed);
+        assert!(!process.is_alive());
     }
 
     /// A kill takes no lock, so it may run in the middle of a start. It must not remove the state file of that start.

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 pub struct Timeout<'a> {
     duration: Duration,
     cancelled: Option<&'a AtomicBool>,
+    /// A stop kills the VM when the time is over.
+    kills: bool,
 }
 
 impl From<Duration> for Timeout<'_> {
@@ -15,6 +17,7 @@ impl From<Duration> for Timeout<'_> {
         Timeout {
             duration,
             cancelled: None,
+            kills: true,
         }
     }
 }
@@ -25,7 +28,23 @@ impl<'a> Timeout<'a> {
         Timeout {
             duration,
             cancelled: Some(cancelled),
+            kills: true,
         }
+    }
+
+    /// The same time, after which a stop leaves the VM running.
+    #[must_use]
+    pub fn sparing(self) -> Self {
+        Timeout { kills: false, ..self }
+    }
+
+    pub(crate) fn kills(self) -> bool {
+        self.kills
+    }
+
+    /// A wait for another time, which is cancelled with this one.
+    pub(crate) fn lasting(self, duration: Duration) -> Self {
+        Timeout { duration, ..self }
     }
 
     /// When the timeout ends, if it begins now.

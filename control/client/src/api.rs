@@ -235,7 +235,7 @@ pub struct VmSummary {
     /// The move of the VM, while it lasts. Its progress is only in the status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStatus>,
-    /// Whether the VM stays on a vacated node, because its moves fail and it may not be shut down.
+    /// Whether the VM stays on a vacated node, because its moves fail, and it may not or does not shut down.
     /// `error` says why. Only in the status.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unmovable: bool,
@@ -564,18 +564,50 @@ pub struct VmDetail {
 pub struct Swap {
     /// `cloud-hypervisor` or `qemu`.
     pub to: String,
-    /// Seconds that the guest has to shut down.
-    #[serde(default = "minute")]
-    pub seconds: u64,
+    /// Seconds after which the VM is killed if its guest has not shut down. Without this it is never killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u64>,
+    /// Without `seconds`: after so many seconds the request fails, as for a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<u64>,
 }
 
 /// How to stop a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmStop {
-    /// Seconds that the guest has to shut down before the VM is killed.
-    #[serde(default = "minute")]
-    pub seconds: u64,
+    /// Seconds after which the VM is killed if its guest has not shut down. Without this it is never killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u64>,
+}
+
+/// How to end a guest that is to start again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmReboot {
+    /// Seconds after which the VM is killed if its guest has not shut down. Without this it is never killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u64>,
+    /// Without `seconds`: after so many seconds the request fails. The VM still restarts when its guest has shut down. Default: 300.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<u64>,
+}
+
+impl VmReboot {
+    /// A reboot that kills the VM after so many seconds.
+    pub fn within(seconds: u64) -> Self {
+        VmReboot {
+            seconds: Some(seconds),
+            wait: None,
+        }
+    }
+
+    /// How long the guest is waited for, seconds.
+    pub fn patience(self) -> u64 {
+        self.seconds
+            .or(self.wait)
+            .unwrap_or(crate::vm_control::WAIT_SECONDS)
+    }
 }
 
 /// A volume to be removed from a VM.

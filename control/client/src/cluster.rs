@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::api::{
     Attached, ClusterStatus, DiskSummary, Drain, ErrorCode, EventRecord, FailOver, GivenUp, Maintenance,
     NetworkEdit, NetworkSummary, NewNetwork, NodeMemory, OnNode, Problem, Settings, Space, Swap,
-    VmDefinition, VmDetail, VmStop, VolumeOff,
+    VmDefinition, VmDetail, VmReboot, VmStop, VolumeOff,
 };
 use crate::connection::{Credentials, Security, Untrusted, is_unsent};
 use crate::drills::{DrillStatus, NewDrill, Renewal, Step};
@@ -358,8 +358,9 @@ impl Client {
         self.post(&path("vms", name, "/start"), &OnNode { node })
     }
 
-    /// Has a VM shut down, or killed after `seconds`. It does not wait for that.
-    pub fn stop_vm(&self, name: &str, seconds: u64) -> Result<()> {
+    /// Has a VM shut down, or killed after `seconds` if there are any. It does not wait for that.
+    pub fn stop_vm(&self, name: &str, seconds: impl Into<Option<u64>>) -> Result<()> {
+        let seconds = seconds.into();
         self.post(&path("vms", name, "/stop"), &VmStop { seconds })
     }
 
@@ -368,16 +369,17 @@ impl Client {
         self.post(&path("vms", name, "/limit"), &change)
     }
 
-    /// Shuts a VM down, or kills it after `seconds`, and has it started again.
-    pub fn reboot_vm(&self, name: &str, seconds: u64) -> Result<()> {
-        self.for_guest(seconds)
-            .post(&path("vms", name, "/reboot"), &VmStop { seconds })
+    /// Shuts a VM down, and has it started again.
+    pub fn reboot_vm(&self, name: &str, how: VmReboot) -> Result<()> {
+        self.for_guest(how.patience())
+            .post(&path("vms", name, "/reboot"), &how)
     }
 
     /// The same, under another VMM.
-    pub fn swap_vm(&self, name: &str, to: String, seconds: u64) -> Result<()> {
-        self.for_guest(seconds)
-            .post(&path("vms", name, "/swap"), &Swap { to, seconds })
+    pub fn swap_vm(&self, name: &str, to: String, how: VmReboot) -> Result<()> {
+        let VmReboot { seconds, wait } = how;
+        self.for_guest(how.patience())
+            .post(&path("vms", name, "/swap"), &Swap { to, seconds, wait })
     }
 
     /// Begins to move a running VM.

@@ -68,7 +68,7 @@ pub struct StandbyWork {
     pub repository: Option<String>,
     /// For the same: the lag that raises an alert, seconds.
     pub lag_max: Option<u32>,
-    /// For `hand-over`: the seconds that the guest has to shut down before it is killed. The default is 300.
+    /// For `hand-over`: the seconds that the guest has to shut down before it is killed. Without this it is never killed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<u64>,
     /// For `follow`: the number of copies of new volumes.

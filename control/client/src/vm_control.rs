@@ -104,6 +104,11 @@ pub enum VmAct {
         /// How long the guest may take to shut down.
         seconds: u64,
     },
+    /// Ask the guest to shut down, and wait for that. The answer is `true` if the guest still runs.
+    ShutDown {
+        /// How long to wait.
+        seconds: u64,
+    },
     /// Stop the virtual CPUs.
     Pause,
     /// Let the virtual CPUs run again.
@@ -127,6 +132,8 @@ pub enum VmAct {
 
 /// Longest time that a guest can be given to do what it was asked to do, seconds.
 pub const SECONDS_MAX: u64 = 3600;
+/// How long a command waits by default for a guest to shut down, seconds. Then it fails, and the guest goes on.
+pub const WAIT_SECONDS: u64 = 300;
 
 impl VmAct {
     /// The volume that the VM gets.
@@ -151,14 +158,20 @@ impl VmAct {
     pub fn needs_newest_state(&self) -> bool {
         matches!(
             self,
-            VmAct::AddVolume(_) | VmAct::Insert { .. } | VmAct::RemoveVolume { .. } | VmAct::Stop { .. }
+            VmAct::AddVolume(_)
+                | VmAct::Insert { .. }
+                | VmAct::RemoveVolume { .. }
+                | VmAct::Stop { .. }
+                | VmAct::ShutDown { .. }
         )
     }
 
     /// How long the guest may take: at most one hour, even if the request allows more.
     pub fn guest_timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            VmAct::Stop { seconds } | VmAct::RemoveVolume { seconds, .. } => (*seconds).min(SECONDS_MAX),
+            VmAct::Stop { seconds } | VmAct::ShutDown { seconds } | VmAct::RemoveVolume { seconds, .. } => {
+                (*seconds).min(SECONDS_MAX)
+            }
             _ => 0,
         })
     }

@@ -180,8 +180,11 @@ fn add_limits(document: &mut OpenApi) {
         &within((*ALERT_DELAYS.start()).into(), (*ALERT_DELAYS.end()).into()),
     );
     set("VmVolume", "queues", &within(1, QUEUES_MAX.into()));
-    for request in ["Swap", "VmStop", "VolumeOff"] {
+    for request in ["Swap", "VmReboot", "VmStop", "VolumeOff"] {
         set(request, "seconds", &within(0, SECONDS_MAX));
+    }
+    for request in ["Swap", "VmReboot"] {
+        set(request, "wait", &within(0, SECONDS_MAX));
     }
 }
 

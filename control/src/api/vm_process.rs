@@ -8,15 +8,17 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde_json::Value;
-use unibody_client::api::{Cause, Swap, VmDetail, VmStop, VolumeOff};
-use unibody_client::definition::listed_vmm;
+use unibody_client::api::{Cause, Swap, VmDetail, VmReboot, VolumeOff};
+use unibody_client::definition::{known_features, listed_vmm};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
 use unibody_client::vms::{Inserted, Insertion};
 use unibody_state::{
-    Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_VMMS, Refused, Role, VmCommand, VmSpec,
+    Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Refused,
+    Role, VmCommand, VmSpec,
 };
+use unibody_vmm_adapter::{Feature, VmmError};
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::vms::{
@@ -36,8 +38,6 @@ const AMEND_ATTEMPTS_MAX: u32 = 50;
 const MOVES_MAX: u32 = 5;
 /// Seconds that a guest has to release a volume whose addition is undone.
 const UNDO_SECONDS: u64 = 10;
-/// Seconds that a guest has to shut down for a reboot, unless the request names them.
-const REBOOT_SECONDS: u64 = 60;
 /// The clone of an image that no VM has is deleted when it is so many seconds old.
 const MEDIUM_SECONDS: u32 = 60;
 /// Attempts to add a volume that its node is attaching again, and the pause between them.
@@ -60,6 +60,61 @@ async fn act(api: &Api, name: &str, act: VmAct) -> Done {
     let done = api.ask(&view.state, node, request(name, act)).await;
     done.map_err(conflict)?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Refuses to ask a guest to shut down whose VMM has no power button. Only a defined VMM can lack one.
+pub(super) async fn check_button(api: &Api, name: &str) -> Result<(), Failure> {
+    let (view, _) = api.view().await;
+    if api
+        .host
+        .defined_vmm(&view.state.vm(name)?.spec.definition)
+        .is_none()
+    {
+        return Ok(());
+    }
+    // The VM of a silent node can still be told to stop.
+    let process = process(api, name).await.unwrap_or_default();
+    match process["vmm"].as_str().and_then(|vmm| vmm.parse().ok()) {
+        Some(kind) if !known_features(&process["features"]).contains(&Feature::Shutdown) => {
+            let name = name.to_owned();
+            Err(conflict(VmmError::NoButton { name, kind }.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_reboot(how: VmReboot) -> Result<VmReboot, Failure> {
+    for seconds in how.seconds.into_iter().chain(how.wait) {
+        check_seconds(seconds)?;
+    }
+    Ok(how)
+}
+
+/// Ends the guest of a VM that is to run, so that its node starts it again. Returns false if the guest was asked, and still runs.
+async fn end_guest(api: &Api, name: &str, how: VmReboot) -> Result<bool, Failure> {
+    let (view, _) = api.view().await;
+    let Some(node) = view.state.vm(name)?.node else {
+        return Err(conflict(format!("VM {name} does not run: start it first")));
+    };
+    let seconds = how.patience();
+    let act = match how.seconds {
+        Some(_) => VmAct::Stop { seconds },
+        None => VmAct::ShutDown { seconds },
+    };
+    let answer = api.ask(&view.state, node, request(name, act)).await;
+    if matches!(&answer, Err(why) if why.cause == Some(Cause::UnknownRequest)) {
+        check_format(&view.state, FORMAT_WITH_SAFE_DEFAULTS)?;
+    }
+    Ok(answer.map_err(conflict)? != true)
+}
+
+/// The failure of a reboot whose guest takes longer than the request waits.
+fn still_runs(name: &str, how: VmReboot) -> Failure {
+    conflict(format!(
+        "the guest of VM {name} has not shut down within {} s. It starts again with its present definition when it has; `unibody \
+         vm reboot {name} --timeout 0` cuts its power",
+        how.patience()
+    ))
 }
 
 /// The process of a VM, as its node reports it. Null if the VM has no node.
@@ -213,15 +268,14 @@ pub(super) async fn resume_vm(State(api): State<Api>, Path(name): Path<String>) 
     act(&api, &name, VmAct::Resume).await
 }
 
-/// Shuts a VM down. Its node then starts it again with its present definition. Without a body the guest has one minute,
-/// then the VM is killed.
-#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204)))]
+/// Shuts a VM down. Its node then starts it again with its present definition. It is killed only after `seconds`.
+#[utoipa::path(post, path = "/v1/vms/{name}/reboot", params(("name" = String, Path)), request_body = Option<VmReboot>, responses((status = 204)))]
 pub(super) async fn reboot_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
-    OptionalBody(body): OptionalBody<VmStop>,
+    OptionalBody(body): OptionalBody<VmReboot>,
 ) -> Done {
-    let seconds = check_seconds(body.map_or(REBOOT_SECONDS, |body| body.seconds))?;
+    let how = check_reboot(body.unwrap_or_default())?;
     let (view, _) = api.view().await;
     let vm = view.state.vm(&name)?;
     if !vm.spec.run {
@@ -229,13 +283,15 @@ pub(super) async fn reboot_vm(
             "VM {name} was stopped: use `unibody vm start {name}`"
         )));
     }
-    let done = act(&api, &name, VmAct::Stop { seconds }).await?;
+    if !end_guest(&api, &name, how).await? {
+        return Err(still_runs(&name, how));
+    }
     if vm.former != Default::default() {
         let rebooted = VmCommand::Rebooted(DefinitionDigest::of(&vm.spec.definition));
         // If this is refused, the addresses stay reserved until the next reboot.
         api.propose(Command::Vm(name, rebooted)).await.ok();
     }
-    Ok(done)
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Runs a VM under another VMM. The VM is shut down, and its node starts it again with the same volumes. A stopped VM
@@ -245,9 +301,9 @@ pub(super) async fn swap_vm(
     State(api): State<Api>,
     Extension(who): Extension<Identity>,
     Path(name): Path<String>,
-    JsonBody(Swap { to, seconds }): JsonBody<Swap>,
+    JsonBody(Swap { to, seconds, wait }): JsonBody<Swap>,
 ) -> Done {
-    let seconds = check_seconds(seconds)?;
+    let how = check_reboot(VmReboot { seconds, wait })?;
     let (view, _) = api.view().await;
     let vm = view.state.vm(&name)?;
     let swapped = api.host.amend(&vm.spec.definition, &VmChange::Vmm(to.clone()));
@@ -281,8 +337,11 @@ pub(super) async fn swap_vm(
     if node.is_none() {
         return Ok(StatusCode::NO_CONTENT);
     }
-    let Err(failure) = act(&api, &name, VmAct::Stop { seconds }).await else {
-        return Ok(StatusCode::NO_CONTENT);
+    let failure = match end_guest(&api, &name, how).await {
+        Ok(true) => return Ok(StatusCode::NO_CONTENT),
+        // The guest may shut down at any time, so the definition keeps the new VMM.
+        Ok(false) => return Err(still_runs(&name, how)),
+        Err(failure) => failure,
     };
     match process(&api, &name).await {
         // The VM still runs under the former VMM, so its definition gets the former VMM back.

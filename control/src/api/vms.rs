@@ -389,14 +389,20 @@ pub(super) async fn start_vm(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Shuts down a VM, which then stays stopped. Without a body the guest has one minute, then the VM is killed.
+/// Shuts down a VM, which then stays stopped. Its guest is asked until it does so, and is killed only after `seconds`.
 #[utoipa::path(post, path = "/v1/vms/{name}/stop", params(("name" = String, Path)), request_body = Option<VmStop>, responses((status = 204)))]
 pub(super) async fn stop_vm(
     State(api): State<Api>,
     Path(name): Path<String>,
     OptionalBody(body): OptionalBody<VmStop>,
 ) -> Done {
-    let seconds = body.map(|body| check_seconds(body.seconds)).transpose()?;
+    let seconds = body
+        .and_then(|body| body.seconds)
+        .map(check_seconds)
+        .transpose()?;
+    if seconds.is_none() {
+        super::vm_process::check_button(&api, &name).await?;
+    }
     stop(&api, name, seconds).await
 }
 

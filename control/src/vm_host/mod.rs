@@ -154,6 +154,12 @@ pub trait VmHost: Send + Sync {
     /// If the VM still runs.
     fn stop(&self, name: &str, timeout: Duration, cancelled: &AtomicBool) -> Result<(), String>;
 
+    /// Asks the guest of a VM to shut down, and waits up to `timeout` for that. The VM is never killed.
+    ///
+    /// # Errors
+    /// If the guest could not be asked.
+    fn ask_to_stop(&self, name: &str, timeout: Duration, cancelled: &AtomicBool) -> Result<(), String>;
+
     /// Applies a change to a definition. `definition` and the result have the form that [`VmHost::check`] returns.
     ///
     /// # Errors

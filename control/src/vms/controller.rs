@@ -18,6 +18,8 @@
 //! A VM that does not start here gives up its placement after some attempts. The leader then looks for a node that has
 //! everything that the VM needs.
 
+mod ending;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,7 +36,7 @@ use super::host_volumes::HostVolumes;
 use super::migration::{Departure, Move};
 use super::placed::{forget_placement, placement, record_placement};
 use super::turns::Turns;
-use super::wishes::{choose_other_node, cpu_limits, time_to_end};
+use super::wishes::{choose_other_node, cpu_limits, end_of};
 use super::{nics, start_order};
 use crate::agent::volumes::Volumes;
 use crate::random::random;
@@ -99,6 +101,8 @@ struct ManagedVm {
     has_waited: bool,
     /// It is being ended only because the cluster shuts down.
     is_shut_down: bool,
+    /// Its guest is being asked to shut down, without a deadline.
+    asking: Option<ending::Asking>,
 }
 
 impl ManagedVm {
@@ -119,7 +123,7 @@ impl ManagedVm {
             self.last_failure,
             self.should_move,
         ) = (0, None, None, false);
-        (self.kills_at, self.has_waited) = (None, false);
+        (self.kills_at, self.has_waited, self.asking) = (None, false, None);
     }
 }
 
@@ -221,7 +225,13 @@ impl VmController {
     /// The last error of each VM that failed on this node recently, or that runs and is in trouble.
     pub(crate) fn errors(&self) -> BTreeMap<String, String> {
         let vms = self.vms.iter();
-        let error = |(name, vm): (&String, &ManagedVm)| Some((name.clone(), vm.last_failure.clone()?.1));
+        let error = |(name, vm): (&String, &ManagedVm)| {
+            let failure = vm.last_failure.clone().map(|(_, error)| error);
+            Some((
+                name.clone(),
+                failure.or_else(|| vm.asking.as_ref()?.trouble(name))?,
+            ))
+        };
         vms.filter_map(error).chain(self.host.troubles()).collect()
     }
 
@@ -301,19 +311,13 @@ impl VmController {
             if self.noted.contains(name) || self.vms.get(name).is_some_and(ManagedVm::is_moving) {
                 continue;
             }
-            let now = Instant::now();
-            let asked = time_to_end(state, context.me, name, placement).map(|time| now + time);
-            let (ordered, vm) = (
-                shutdown.kills_at(state, name, now),
-                self.vms.entry(name.clone()).or_default(),
+            let wish = end_of(state, context.me, name, placement);
+            self.follow_wish(
+                context,
+                name,
+                wish,
+                shutdown.kills_at(state, name, Instant::now()),
             );
-            let was_ordered = std::mem::replace(&mut vm.is_shut_down, asked.is_none() && ordered.is_some());
-            match (asked.into_iter().chain(ordered).min(), &vm.work) {
-                (Some(kills_at), _) => self.end_vm(context, name, now, kills_at),
-                // The cluster has resumed, and the guest still runs.
-                (None, Some(work)) if was_ordered => work.cancelled.store(true, Ordering::Relaxed),
-                (None, _) => vm.clear_failures(),
-            }
         }
         let counts = state.vms.counts();
         let placed = counts.nodes.get(&context.me).map(|placed| &placed.vms);
@@ -329,7 +333,7 @@ impl VmController {
                 }
                 continue;
             }
-            if state.shutdown.is_some() || time_to_end(state, context.me, name, Some(vm.epoch)).is_some() {
+            if state.shutdown.is_some() || end_of(state, context.me, name, Some(vm.epoch)).is_some() {
                 self.give_up_placement(context, name, vm.epoch);
                 continue;
             }
@@ -360,6 +364,7 @@ impl VmController {
                 }
                 let (node, turns) = (context.clone(), Arc::clone(&self.turns));
                 let (state, vm) = (Arc::clone(state), Arc::clone(vm));
+                self.vms.entry(name.clone()).or_default().asking = None;
                 if node.networks.has_taps(name, &vm) {
                     self.connected.insert(name.clone());
                 }
@@ -369,7 +374,7 @@ impl VmController {
                     let _turn = turns.take();
                     // The VM may have been stopped or placed elsewhere while it waited for its turn.
                     let now = &node.cluster.view().state;
-                    if now.shutdown.is_some() || time_to_end(now, node.me, name, Some(vm.epoch)).is_some() {
+                    if now.shutdown.is_some() || end_of(now, node.me, name, Some(vm.epoch)).is_some() {
                         return Ok(());
                     }
                     host.start(&vm.spec.definition, &sockets, &nics, vm.generation)?;
@@ -600,23 +605,6 @@ impl VmController {
         };
         // If this is refused, the VM has got another placement in the meantime, which is in the state.
         context.propose(place, move |_| Input::VmWorkDone(name, Ok(())));
-    }
-
-    /// Ends a VM, and kills it if its guest has not shut down by `kills_at`. Work in progress that waits longer for
-    /// the guest is cancelled first.
-    fn end_vm(&mut self, context: &Context, name: &str, now: Instant, kills_at: Instant) {
-        let vm = self.vms.entry(name.to_owned()).or_default();
-        let kills_at = vm.kills_at.into_iter().fold(kills_at, Instant::min);
-        let timeout = kills_at.saturating_duration_since(now);
-        match &vm.work {
-            Some(work) if work.kills_at.is_none_or(|at| at > kills_at) => {
-                work.cancelled.store(true, Ordering::Relaxed)
-            }
-            Some(_) => {}
-            None => self.work(context, name, Some(kills_at), move |host, name, cancelled| {
-                host.stop(name, timeout, cancelled)
-            }),
-        }
     }
 
     /// Starts work on a VM, on a thread of its own, unless other work is in progress or the pause after a failure has

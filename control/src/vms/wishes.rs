@@ -5,8 +5,19 @@ use std::time::Duration;
 
 use unibody_state::{NodeId, State};
 
-/// How long a guest may take to shut down by default.
-pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a guest has to shut down whose machine an operator has declared off.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How a VM that runs here is to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    /// Its guest is asked to shut down, and is killed after this time.
+    Within(Duration),
+    /// Its guest is asked until it shuts down.
+    Stop,
+    /// The same, but not while it is paused: no user has asked for this.
+    Leave,
+}
 
 /// The limits of the VMs on a node, in percent of a core.
 pub(super) fn cpu_limits(state: &State, me: NodeId) -> BTreeMap<String, u32> {
@@ -19,22 +30,23 @@ pub(super) fn cpu_limits(state: &State, me: NodeId) -> BTreeMap<String, u32> {
     placed.filter_map(limit).collect()
 }
 
-/// How long the guest of a VM that runs here may take to shut down, or `None` if the VM should keep running.
-/// `placement`: the placement for which the VM was started.
-pub(super) fn time_to_end(state: &State, me: NodeId, name: &str, placement: Option<u32>) -> Option<Duration> {
+/// How a VM that runs here is to end, or `None` if it should keep running. `placement`: the placement for which the VM was
+/// started.
+pub(super) fn end_of(state: &State, me: NodeId, name: &str, placement: Option<u32>) -> Option<End> {
     let placed = state
         .vms
         .get(name)
         .filter(|vm| vm.node == Some(me) && placement == Some(vm.epoch) && !vm.stranded);
-    match placed {
-        // A moved or stranded VM is killed at once. Its volumes have had another owner, so its I/O can only fail.
-        None => Some(Duration::ZERO),
-        Some(vm) if !vm.spec.run => {
-            let seconds = vm.seconds.map(|seconds| Duration::from_secs(seconds.into()));
-            Some(seconds.unwrap_or(SHUTDOWN_TIMEOUT))
-        }
+    // A moved or stranded VM is killed at once. Its volumes have had another owner, so its I/O can only fail.
+    let Some(vm) = placed else {
+        return Some(End::Within(Duration::ZERO));
+    };
+    match vm.seconds.filter(|_| !vm.spec.run) {
+        Some(seconds) => Some(End::Within(Duration::from_secs(seconds.into()))),
+        None if vm.abandoned => Some(End::Within(ABANDONED_TIMEOUT)),
+        None if !vm.spec.run => Some(End::Stop),
         // The leader has decided whether the VM should leave, because it knows whether another node has room.
-        Some(vm) => vm.leaves.then_some(SHUTDOWN_TIMEOUT),
+        None => vm.leaves.then_some(End::Leave),
     }
 }
 

@@ -86,8 +86,10 @@ fn stuck(status: &ClusterStatus, name: &str) -> Option<String> {
     }
     for vm in vms_on(status, name) {
         let has_room = vm.waits_for.is_empty() && others().any(|node| node.memory_free >= vm.memory);
+        let is_unwilling = vm.state == "stopping" && vm.error.is_some();
         if !vm.needs_operator
             && !vm.unmovable
+            && !is_unwilling
             && (has_room || vm.moving.is_some() || matches!(vm.state.as_str(), "stopping" | "unknown"))
         {
             return None;
@@ -156,8 +158,8 @@ pub(crate) fn wait_empty(client: &Client, name: &str, only_vms: bool, out: Out) 
         let gives_up = gives_up(&mut since, Instant::now(), why.is_some());
         if let Some(why) = why.filter(|_| gives_up) {
             bail!(
-                "node {name} can not be emptied now: {why}. Everything else has left it. The {what} continues automatically when there is \
-                 room; `unibody node {command} {name} --off` ends it"
+                "node {name} can not be emptied now: {why}. Everything else has left it. The {what} continues by itself; \
+                 `unibody node {command} {name} --off` ends it"
             );
         }
         let line = format!("{name}: {} to move", describe(counts));
@@ -259,6 +261,8 @@ mod tests {
         assert_eq!(describe(left_on(&status, "n1")), "3 chunks, 1 volume, 1 VM");
         status.vms[0].state = "stopping".into();
         assert_eq!(stuck(&status, "n1"), None, "it ends");
+        status.vms[0].error = Some("its guest has not shut down".into());
+        assert!(stuck(&status, "n1").unwrap().contains("VM web: its guest"));
         status.vms[0] = vm(5, "running");
         assert_eq!(stuck(&status, "n1"), None, "there is room for it");
         status.nodes[1].alive = false;

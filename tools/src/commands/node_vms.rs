@@ -20,7 +20,7 @@ const RESERVE_PERCENT: u64 = 5;
 pub(crate) enum HostingCommand {
     /// Prepare a node for a reboot: its VMs migrate to other nodes, and its data stays.
     ///
-    /// A VM that cannot be live-migrated is shut down, and started on another node.
+    /// A VM that cannot be live-migrated is shut down, and started on another node. It stays if it is paused, or if its guest does not shut down.
     Maintenance {
         /// Its name.
         name: String,

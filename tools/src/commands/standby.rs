@@ -83,7 +83,7 @@ enum StandbyCommand {
         vm: Subject,
         #[command(flatten)]
         following: Following,
-        /// The time that the guest has to shut down before it is killed [default: 5m].
+        /// Kill the VM if its guest has not shut down after this time [default: fail after 5m, and kill nothing].
         #[arg(long, value_parser = crate::flags::time::seconds_in(0..=SECONDS_MAX), value_name = "TIME")]
         timeout: Option<u64>,
         /// Shut it down even if no other site has shown that it follows the VM and has room for it.

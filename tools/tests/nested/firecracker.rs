@@ -139,7 +139,7 @@ fn boot_linux(cluster: &Cluster) {
             Ok(boot.into())
         );
         runs_under(cluster, 1, "linux", "firecracker");
-        cluster.run(1, &["vm", "stop", "linux"]);
+        cluster.run(1, &["vm", "kill", "linux"]);
     }
 }
 

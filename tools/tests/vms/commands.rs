@@ -115,6 +115,10 @@ fn reboot_and_stop_say_whether_they_killed() {
     edit(&cluster, "s/live web/hold web/");
     cluster.run(1, &["vm", "start", "web"]);
     cluster.guest_says("web");
+    let vmm = cluster.vmm(1, "web");
+    cluster.refuses(1, &words("vm reboot web --wait 1"), "has not shut down");
+    cluster.refuses(1, &words("vm stop web --wait 1"), "vm kill web");
+    assert_eq!(cluster.vmm(1, "web"), vmm, "only --timeout kills");
     let said = cluster.run(1, &["vm", "stop", "web", "--timeout", "1"]);
     assert!(said.contains("killed"), "{said}");
     cluster.run(1, &["vm", "start", "web"]);

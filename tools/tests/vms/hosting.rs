@@ -104,9 +104,10 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
 
     start_without_ha(&cluster, "n1");
 
-    // A paused VM does not move alive, so it is shut down.
-    cluster.run(2, &["vm", "pause", "web"]);
+    // The node cannot write its note of a move, so the VM does not move alive, and is shut down.
+    std::fs::create_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
     cluster.run(2, &["node", "maintenance", "n1", "--wait"]);
+    std::fs::remove_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
     assert_eq!(cluster.next_guest_says("web"), "verified");
     let status = cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");
     let second = number(&vm(&status, "web")["node"]);

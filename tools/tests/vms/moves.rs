@@ -57,7 +57,7 @@ fn moves_with_equal_memory(vmm: VmmKind) {
     wait_for_copy(&cluster);
     cluster.run(3, &["vm", "pause", "web"]);
     assert!(!moving.wait().unwrap().success());
-    cluster.run(3, &["node", "maintenance", "n1", "--live-only"]);
+    cluster.run(3, &["node", "maintenance", "n1"]);
     let status = cluster.wait(3, "the VM stays", |status| vm(status, "web")["unmovable"] == true);
     assert!(
         vm(&status, "web")["error"]

@@ -271,9 +271,11 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
         serde_json::json!(["web"])
     );
     outlives_its_node(&mut cluster, "web", "plain", 2);
+    cluster.refuses(1, &["vm", "stop", "web"], "vm kill web");
+    cluster.refuses(1, &["vm", "reboot", "web"], "vm kill web");
     assert!(
         cluster
-            .run(1, &["vm", "stop", "web"])
+            .run(1, &["vm", "stop", "web", "--timeout", "0"])
             .contains("its VMM has no power button")
     );
 }

@@ -150,7 +150,13 @@ impl Vmm for Command {
 
     fn stop(&self, name: &str, timeout: Timeout<'_>) -> Result<Stopped, VmmError> {
         if !self.profile.has(Feature::Shutdown) {
-            return self.kill(name);
+            return match timeout.kills() {
+                true => self.kill(name),
+                false => Err(VmmError::NoButton {
+                    name: name.to_owned(),
+                    kind: self.name(),
+                }),
+            };
         }
         lifecycle::stop(&self.root, &self.name(), name, timeout, |dir| {
             let process = dir.require_running()?.process;

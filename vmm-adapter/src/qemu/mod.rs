@@ -150,8 +150,10 @@ impl Vmm for Qemu {
 
     fn stop(&self, name: &str, timeout: Timeout<'_>) -> Result<Stopped, VmmError> {
         lifecycle::stop(&self.root, &self.name(), name, timeout, |dir| {
-            let mut monitor = Monitor::connect(dir)?;
+            let mut monitor = Monitor::connect(dir).inspect_err(|_| _ = finish_exit(dir))?;
             match monitor.phase()? {
+                // No guest is left that could react to the power button.
+                Phase::Ended(_) => return monitor.execute("quit", json!({})),
                 // A paused guest would not notice the power button.
                 Phase::Paused => monitor.resume()?,
                 Phase::Asleep => {

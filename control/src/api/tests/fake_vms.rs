@@ -40,6 +40,8 @@ pub(super) struct Behaviour {
     pub(super) waiting: u32,
     /// The host cannot ask guests to shut down, so such a request fails.
     pub(super) unreachable: bool,
+    /// Number of requests to shut down that had no deadline.
+    pub(super) asked: u32,
     /// The timeout passed to the last stop.
     pub(super) stop_timeout: Option<Duration>,
     /// Every action is refused.
@@ -194,6 +196,14 @@ impl VmHost for FakeVms {
         Ok(())
     }
 
+    fn ask_to_stop(&self, name: &str, timeout: Duration, cancelled: &AtomicBool) -> Result<(), String> {
+        self.lock().asked += 1;
+        if self.wait_for_guest(timeout, cancelled)? {
+            self.lock().running.remove(name);
+        }
+        Ok(())
+    }
+
     fn amend(&self, definition: &str, change: &VmChange) -> Result<(VmNeeds, String), String> {
         let mut definition: Value = serde_json::from_str(definition).unwrap();
         let volumes = definition["volumes"].as_array_mut().unwrap();
@@ -235,6 +245,10 @@ impl VmHost for FakeVms {
             VmAct::CheckVmm { .. } => return Ok(json!(self.lock().lacks.first())),
             VmAct::Kill => drop(self.lock().running.remove(name)),
             VmAct::Stop { .. } => self.stop(name, act.guest_timeout(), cancelled)?,
+            VmAct::ShutDown { .. } => {
+                self.ask_to_stop(name, act.guest_timeout(), cancelled)?;
+                return Ok(self.lock().running.contains_key(name).into());
+            }
             VmAct::Insert { volume } => vm.volumes.push(volume.clone()),
             VmAct::Pause => vm.paused = true,
             VmAct::Resume => vm.paused = false,

@@ -335,11 +335,47 @@ fn a_stop_uses_the_requested_timeout_and_a_later_stop_can_shorten_it() {
     wait_for_state(&node, "stopped");
     let long = node.send("POST", "/v1/vms/m/stop", &json!({ "seconds": 3601 }));
     assert_eq!(long.0, 400, "{long:?}");
+}
+
+#[test]
+fn without_a_timeout_no_request_kills_a_guest() {
+    let node = node_with_running_vm(&["root"]);
+    node.vms.lock().stubborn = true;
+    for (verb, body) in [
+        ("reboot", json!({ "wait": 0 })),
+        ("swap", json!({ "to": "other", "wait": 0 })),
+    ] {
+        let (status, problem) = node.send("POST", &format!("/v1/vms/m/{verb}"), &body);
+        assert!(
+            status == 409 && problem.to_string().contains("has not shut down"),
+            "{problem}"
+        );
+    }
+    assert_eq!(
+        node.get("/v1/vms/m")["definition"]["vmm"],
+        "other",
+        "the wish stays"
+    );
+    node.post("/v1/vms/m/stop", json!(null));
+    wait_for_host(&node, "its guest is asked", |vms| vms.asked == 3);
+    wait_for_state(&node, "stopping");
     node.vms.lock().stubborn = false;
-    start(&node);
-    stop(json!(null));
     wait_for_state(&node, "stopped");
-    assert_eq!(node.vms.lock().stop_timeout, Some(Duration::from_secs(60)));
+    let host = node.vms.lock();
+    assert_eq!((host.stop_timeout, host.starts), (None, 1));
+}
+
+#[test]
+fn a_paused_guest_is_not_asked_to_leave_its_node() {
+    let node = node_with_running_vm(&["root"]);
+    node.post("/v1/vms/m/pause", json!({}));
+    let (name, epoch) = ("m".to_owned(), node.cluster.view().state.vms["m"].epoch);
+    node.propose(Command::LeaveVm { name, epoch });
+    node.wait("the VM stays", |status| status["vms"][0]["unmovable"] == true);
+    assert_eq!(node.vms.lock().asked, 0);
+    node.post("/v1/vms/m/resume", json!({}));
+    wait_for_host(&node, "it starts again", |vms| vms.starts == 2);
+    assert_eq!(node.vms.lock().stop_timeout, None);
 }
 
 /// A single such VM must not hold up the draining of its node.

@@ -232,7 +232,7 @@ fn place_vms(
     for (name, vm) in leaving.filter(|(_, vm)| vm.node.is_some_and(is_up) || vm.failover_wait().is_some()) {
         // The memory that was found for this VM when it was told to leave stays reserved until it has moved.
         placer.reserve(name, vm, None);
-        is_one_leaving = true;
+        is_one_leaving |= vacate::has_turn(state, vm, now);
     }
     for (name, vm) in by_precedence(state, &counts.waiting) {
         let owner = |volume: &String| state.volumes.get(volume)?.owner;

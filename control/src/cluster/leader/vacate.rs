@@ -1,5 +1,5 @@
 //! Takes VMs off nodes that are drained or in maintenance, one at a time and the smallest first. A VM is moved alive, and
-//! shut down only if that keeps failing for a reason that a new start would not have.
+//! shut down only if that keeps failing for a reason that a new start would not have. Its guest is only asked to, and never killed.
 
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
@@ -15,6 +15,17 @@ const ATTEMPTS: u32 = 3;
 /// is for a VM that may not be shut down.
 const RETRY_S: [u64; ATTEMPTS as usize] = [5, 20, 300];
 
+/// Seconds from the beginning of its last move for which a guest that is to shut down holds up the other VMs.
+const SHUTDOWN_S: u64 = 90;
+
+/// Whether a VM that was told to leave still has its turn. A guest may never shut down.
+pub(super) fn has_turn(state: &State, vm: &Vm, now: u64) -> bool {
+    match vm.failed_to_vacate(now) {
+        Some(last) => now.abs_diff(last.order.at) < SHUTDOWN_S,
+        None => state.format < FORMAT_WITH_MIGRATION,
+    }
+}
+
 /// The next step, if a VM fits on another node.
 pub(super) fn next(
     state: &State,
@@ -27,7 +38,9 @@ pub(super) fn next(
         .iter()
         .filter(|(id, node)| node.is_vacating() && is_up(**id));
     let mut vms = vms_on(state, vacating.map(|(id, _)| *id));
-    vms.retain(|(_, vm)| vm.spec.run && vm.node.is_some_and(|node| state.moving_on(node).is_none()));
+    vms.retain(|(_, vm)| {
+        vm.spec.run && !vm.leaves && vm.node.is_some_and(|node| state.moving_on(node).is_none())
+    });
     vms.sort_by_key(|(_, vm)| vm.memory());
     if state
         .open_moves()
@@ -40,20 +53,20 @@ pub(super) fn next(
         .find_map(|(name, vm)| step(state, placer, name, vm, now))
 }
 
-/// Whether the reason for which a move was refused may also keep the VM from starting on another node.
-fn might_not_start(failed: &VmMove) -> bool {
+/// Whether the reason for which a move was refused also forbids a shutdown.
+fn forbids_shutdown(failed: &VmMove) -> bool {
     failed.outcome.obstacle().is_some()
 }
 
 /// The attempts that a VM has used up with this failed move. Its limit on the pause tells those before it.
 fn attempts_used(failed: &VmMove) -> u32 {
     let before = (failed.order.pause_max_ms / PAUSE_MAX_MS).checked_ilog2();
-    before.unwrap_or(0) + u32::from(!might_not_start(failed))
+    before.unwrap_or(0) + u32::from(!forbids_shutdown(failed))
 }
 
 /// Whether a VM stays for the time being after this failed move.
 pub(crate) fn is_unmovable(state: &State, failed: &VmMove) -> bool {
-    failed.repeats + 1 >= ATTEMPTS && (state.nodes[&failed.from].live_only || might_not_start(failed))
+    failed.repeats + 1 >= ATTEMPTS && (state.nodes[&failed.from].live_only || forbids_shutdown(failed))
 }
 
 fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {
@@ -80,7 +93,7 @@ fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64)
                 }));
         }
     }
-    let stays = is_live_only || !vm.stranded && failed.is_some_and(might_not_start);
+    let stays = is_live_only || !vm.stranded && failed.is_some_and(forbids_shutdown);
     // A new definition may need less memory than the running guest has.
     (!stays && placer.reserve(name, vm, None).is_some()).then(|| Command::LeaveVm {
         name: name.to_owned(),

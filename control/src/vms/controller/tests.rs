@@ -7,10 +7,11 @@ use unibody_state::fixtures::{numbered_node, run_vm};
 
 use super::*;
 use crate::vm_host::VmNic;
-use crate::vms::wishes::SHUTDOWN_TIMEOUT;
+use crate::vms::wishes::End;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
+const AT_ONCE: Option<End> = Some(End::Within(Duration::ZERO));
 
 /// Two nodes, and a VM that runs on the first.
 fn state() -> State {
@@ -33,30 +34,22 @@ fn state() -> State {
 fn a_vm_keeps_running_only_under_the_placement_for_which_it_was_started() {
     let mut state = state();
     let first = Some(state.vms["m"].epoch);
-    assert_eq!(time_to_end(&state, A, "m", first), None);
+    assert_eq!(end_of(&state, A, "m", first), None);
     assert_eq!(
-        time_to_end(&state, A, "m", None),
-        Some(Duration::ZERO),
+        end_of(&state, A, "m", None),
+        AT_ONCE,
         "started by a process that ended during the start"
     );
-    assert_eq!(
-        time_to_end(&state, A, "other", first),
-        Some(Duration::ZERO),
-        "the VM was deleted"
-    );
+    assert_eq!(end_of(&state, A, "other", first), AT_ONCE, "the VM was deleted");
     state.place("m", Some(B));
-    assert_eq!(
-        time_to_end(&state, A, "m", first),
-        Some(Duration::ZERO),
-        "the VM was moved"
-    );
+    assert_eq!(end_of(&state, A, "m", first), AT_ONCE, "the VM was moved");
     state.place("m", Some(A));
     assert_eq!(
-        time_to_end(&state, A, "m", first),
-        Some(Duration::ZERO),
+        end_of(&state, A, "m", first),
+        AT_ONCE,
         "the VM was moved away and back, so it does not know what was written in the meantime"
     );
-    assert_eq!(time_to_end(&state, A, "m", Some(state.vms["m"].epoch)), None);
+    assert_eq!(end_of(&state, A, "m", Some(state.vms["m"].epoch)), None);
 }
 
 #[test]
@@ -69,19 +62,19 @@ fn a_deleted_vm_does_not_keep_running_as_a_new_one_with_its_name() {
     let epoch = 1 << 20;
     state.apply(&Command::CreateVm { name, vm, epoch }).unwrap();
     state.place("m", Some(A));
-    assert_eq!(time_to_end(&state, A, "m", first), Some(Duration::ZERO));
-    assert_eq!(time_to_end(&state, A, "m", Some(state.vms["m"].epoch)), None);
+    assert_eq!(end_of(&state, A, "m", first), AT_ONCE);
+    assert_eq!(end_of(&state, A, "m", Some(state.vms["m"].epoch)), None);
 }
 
 #[test]
-fn a_vm_that_should_stop_or_leave_gets_time_to_shut_down() {
+fn a_vm_that_should_stop_or_leave_is_killed_only_after_a_timeout_that_was_asked_for() {
     let mut state = state();
     let epoch = state.vms["m"].epoch;
     let placement = Some(epoch);
     let (node, on) = (A, true);
     state.apply(&Command::Drain { node, on }).unwrap();
     assert_eq!(
-        time_to_end(&state, A, "m", placement),
+        end_of(&state, A, "m", placement),
         None,
         "another node may not have room"
     );
@@ -95,24 +88,24 @@ fn a_vm_that_should_stop_or_leave_gets_time_to_shut_down() {
         "the VM has a newer placement"
     );
     leaving.apply(&leave(epoch)).unwrap();
-    assert_eq!(time_to_end(&leaving, A, "m", placement), Some(SHUTDOWN_TIMEOUT));
+    assert_eq!(end_of(&leaving, A, "m", placement), Some(End::Leave));
     leaving.place("m", Some(B));
     assert_eq!(
-        time_to_end(&leaving, B, "m", Some(leaving.vms["m"].epoch)),
+        end_of(&leaving, B, "m", Some(leaving.vms["m"].epoch)),
         None,
         "the VM has moved"
     );
     let mut stop = |seconds| {
         state.apply_all([run_vm("m", false, seconds)]);
-        time_to_end(&state, A, "m", placement)
+        end_of(&state, A, "m", placement)
     };
-    assert_eq!(stop(None), Some(SHUTDOWN_TIMEOUT));
+    assert_eq!(stop(None), Some(End::Stop));
     assert_eq!(
         stop(Some(300)),
-        Some(Duration::from_secs(300)),
+        Some(End::Within(Duration::from_secs(300))),
         "the requested timeout"
     );
-    assert_eq!(stop(Some(0)), Some(Duration::ZERO), "the VM is killed at once");
+    assert_eq!(stop(Some(0)), AT_ONCE, "the VM is killed at once");
 }
 
 #[test]
@@ -151,6 +144,10 @@ impl VmHost for Nothing {
     }
 
     fn stop(&self, _: &str, _: Duration, _: &AtomicBool) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn ask_to_stop(&self, _: &str, _: Duration, _: &AtomicBool) -> Result<(), String> {
         Ok(())
     }
 

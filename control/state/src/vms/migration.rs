@@ -78,7 +78,8 @@ pub enum MoveOutcome {
     Kept(String),
 }
 
-/// A reason for a failed move that may also keep the VM from starting on another node. Maintenance does not shut such a VM down.
+/// A reason for a failed move for which maintenance does not shut the VM down: it might not start on another node, or its user
+/// wants to keep its memory.
 ///
 /// The released formats have no key for it. It is stored as a fixed phrase in [`MoveOutcome::Kept`], which `Display` writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,12 +88,15 @@ pub enum Obstacle {
     LacksMemory,
     /// Older releases refuse the guest's queues.
     NeedsUpgrade,
+    /// The guest is paused.
+    Paused,
 }
 
 impl Obstacle {
     fn stored(self) -> &'static str {
         match self {
             Obstacle::LacksMemory => "of memory, more than the machine can spare",
+            Obstacle::Paused => "it is paused: `unibody vm resume",
             Obstacle::NeedsUpgrade => {
                 "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first"
             }
@@ -110,7 +114,7 @@ impl MoveOutcome {
     /// The obstacle at which the move has failed, if any.
     pub fn obstacle(&self) -> Option<Obstacle> {
         let MoveOutcome::Kept(why) = self else { return None };
-        [Obstacle::LacksMemory, Obstacle::NeedsUpgrade]
+        [Obstacle::LacksMemory, Obstacle::NeedsUpgrade, Obstacle::Paused]
             .into_iter()
             .find(|one| why.contains(one.stored()))
     }
@@ -393,7 +397,14 @@ impl State {
     }
 
     /// Gives the VMs that have failed to leave a node all their attempts again: their last one counts as long ago.
+    /// Since format 28, those that have not shut down yet may stay.
     pub(crate) fn forget_attempts(&mut self, node: NodeId) {
+        if self.format >= crate::FORMAT_WITH_SAFE_DEFAULTS {
+            self.vms.change_each(
+                |vm| vm.node == Some(node) && vm.leaves && !vm.abandoned,
+                |vm| std::sync::Arc::make_mut(vm).leaves = false,
+            );
+        }
         let has_tried = |vm: &Vm| {
             let last = vm.last_move.as_ref();
             vm.node == Some(node)

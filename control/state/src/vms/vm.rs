@@ -40,7 +40,7 @@ pub struct Vm {
     /// The most memory, in bytes, that any of its definitions had since it was placed. The VM may still use that much,
     /// since a new definition takes effect only at its next start.
     pub held: u64,
-    /// How long its guest may take to shut down, in seconds, if the VM should stop and the operator has set a limit.
+    /// How long its guest may take to shut down, in seconds, if the VM should stop and the operator wants it killed then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds: Option<u32>,
     /// The NICs of its definition. Empty before format 9.

@@ -5,25 +5,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use unibody_client::Target;
+use unibody_client::api::VmReboot;
 use unibody_client::snapshots::Kind;
 use unibody_client::tasks::{EachVm, VmDeletion, VmVerb};
+use unibody_client::vm_control::WAIT_SECONDS;
 
 use crate::backup::{Access, MakeBackup};
 use crate::caller::Caller;
 use crate::vm::delete;
 
-/// Seconds that each guest has to shut down.
-const GUEST_SECONDS: u64 = 60;
 /// How long the task waits for the next VM to start or stop, and the pause between two looks.
-const PATIENCE: Duration = Duration::from_secs(2 * GUEST_SECONDS);
+const PATIENCE: Duration = Duration::from_secs(WAIT_SECONDS);
 const PAUSE: Duration = Duration::from_secs(1);
 
 fn one(all: &EachVm, name: &str, target: &Target, caller: &Caller) -> Result<()> {
     let client = target.cluster()?;
     match all.verb {
         VmVerb::Start => client.start_vm(name, None),
-        VmVerb::Stop => client.stop_vm(name, GUEST_SECONDS),
-        VmVerb::Reboot => client.reboot_vm(name, GUEST_SECONDS),
+        VmVerb::Stop => client.stop_vm(name, None),
+        VmVerb::Reboot => client.reboot_vm(name, VmReboot::default()),
         VmVerb::Snapshot => target.take_snapshot(
             Kind::Vm,
             name,

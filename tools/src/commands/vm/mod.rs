@@ -12,10 +12,11 @@ mod remote;
 mod set;
 mod settings;
 mod several;
+mod shutdown;
 mod state;
 mod vmms;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use clap::{Args, Subcommand};
 use create::{CreateArgs, create};
 use serde_json::json;
 use several::{Done, Selection};
+use shutdown::GuestTimeout;
 pub(super) use state::until_started;
 use state::{process_text, until, until_under};
 use unibody_client::tasks::VmDeletion;
@@ -172,7 +174,7 @@ enum VmCommand {
         #[command(flatten)]
         guest: GuestTimeout,
     },
-    /// Shut VMs down. One whose guest does not shut down in time is killed.
+    /// Shut VMs down. Their guests are asked until they do so.
     Stop {
         #[command(flatten)]
         vms: Selection,
@@ -226,8 +228,9 @@ enum VmCommand {
         name: String,
         /// The volume.
         volume: String,
-        #[command(flatten)]
-        guest: GuestTimeout,
+        /// The time that the guest has to release it.
+        #[arg(long, default_value = "60s", value_parser = crate::flags::time::seconds_in(0..=SECONDS_MAX), value_name = "TIME")]
+        timeout: u64,
     },
     /// Run a VM under another VMM: shut it down, and start it again with the same volumes. Says first what it will lack there.
     Swap {
@@ -248,31 +251,6 @@ enum VmCommand {
     /// A child process of a node.
     #[command(subcommand, hide = true)]
     Worker(worker::Task),
-}
-
-#[derive(Args)]
-pub(crate) struct GuestTimeout {
-    /// The time that the guest has to react.
-    #[arg(long, default_value = "60s", value_parser = crate::flags::time::seconds_in(0..=SECONDS_MAX), value_name = "TIME")]
-    timeout: u64,
-}
-
-impl GuestTimeout {
-    fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
-
-    /// How a VM has ended, for the user. `can_ask`: its VMM has a power button.
-    fn outcome(&self, was_killed: bool, can_ask: bool) -> String {
-        match (was_killed, can_ask) {
-            (true, true) => format!(
-                "killed, because its guest did not shut down within {} s",
-                self.timeout
-            ),
-            (true, false) => "killed, because its VMM has no power button".to_owned(),
-            (false, _) => "stopped".to_owned(),
-        }
-    }
 }
 
 /// Opens a stream to a VM. `endpoint` is `console`, `vnc` or `port/N`.
@@ -352,7 +330,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
         VmCommand::Stop { vms, guest } => {
             return vms.each(None, out, |name| {
                 let name = name.to_string_lossy().into_owned();
-                let stopped = vmm_of(root, &name)?.stop(&name, guest.timeout().into())?;
+                let stopped = vmm_of(root, &name)?.stop(&name, guest.timeout())?;
                 let killed = stopped == Stopped::Killed;
                 let text = match killed {
                     true => format!("{name}: {}", guest.outcome(killed, true)),
@@ -424,8 +402,12 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
             vmm.add_volume(&name, &spec)?;
             out.done("", &json!({ "vm": name, "added": spec.name }))?;
         }
-        VmCommand::RemoveVolume { name, volume, guest } => {
-            vmm_of(root, &name)?.remove_volume(&name, &volume, guest.timeout().into())?;
+        VmCommand::RemoveVolume {
+            name,
+            volume,
+            timeout,
+        } => {
+            vmm_of(root, &name)?.remove_volume(&name, &volume, Duration::from_secs(timeout).into())?;
             out.done("", &json!({ "vm": name, "removed": volume }))?;
         }
         VmCommand::Swap { name, to, guest } => {
@@ -507,28 +489,12 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             });
         }
         VmCommand::Stop { vms, guest } => {
-            return vms.reversed().each(Some(&client), out, |name| {
-                let name = name.to_string_lossy().into_owned();
-                let seconds = guest.timeout;
-                let (kills, can_ask) = (Kills::watch(&client, &name)?, vmms::has_button(&client, &name));
-                client.stop_vm(&name, seconds)?;
-                until(&client, &name, "stopped", guest.timeout() + KILL)?;
-                let killed = kills.was_killed();
-                let text = format!("{name}: {}", guest.outcome(killed, can_ask));
-                Ok((text, json!({ "vm": name, "stopped": true, "killed": killed })))
-            });
+            let stop = |name: &OsStr| guest.stop(&client, &name.to_string_lossy());
+            return vms.reversed().each(Some(&client), out, stop);
         }
         VmCommand::Reboot { vms, guest } => {
-            return vms.each(Some(&client), out, |name| {
-                let name = name.to_string_lossy().into_owned();
-                let (seconds, kills) = (guest.timeout, Kills::watch(&client, &name)?);
-                let can_ask = vmms::has_button(&client, &name);
-                client.reboot_vm(&name, seconds)?;
-                let killed = kills.was_killed();
-                let node = until_started(&client, &name)?.summary.node;
-                let text = format!("{name}: {}, then started again", guest.outcome(killed, can_ask));
-                Ok((text, json!({ "vm": name, "node": node, "killed": killed })))
-            });
+            let reboot = |name: &OsStr| guest.reboot(&client, &name.to_string_lossy());
+            return vms.each(Some(&client), out, reboot);
         }
         VmCommand::Kill { vms } => {
             return vms.each(Some(&client), out, |name| {
@@ -590,14 +556,18 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             client.add_volume(&name, &add)?;
             out.done("", &json!({ "vm": name, "added": add.volume }))?;
         }
-        VmCommand::RemoveVolume { name, volume, guest } => {
-            client.remove_volume(&name, volume.clone(), guest.timeout)?;
+        VmCommand::RemoveVolume {
+            name,
+            volume,
+            timeout,
+        } => {
+            client.remove_volume(&name, volume.clone(), timeout)?;
             out.done("", &json!({ "vm": name, "removed": volume }))?;
         }
         VmCommand::Swap { name, to, guest } => {
             output::warn(vmms::will_lack(&client, &name, &to)?.as_slice());
             let (kills, can_ask) = (Kills::watch(&client, &name)?, vmms::has_button(&client, &name));
-            client.swap_vm(&name, to.to_string(), guest.timeout)?;
+            client.swap_vm(&name, to.to_string(), guest.how())?;
             let killed = kills.was_killed();
             if killed {
                 eprintln!("unibody: VM {name} was {}", guest.outcome(killed, can_ask));

@@ -357,7 +357,9 @@ pub(crate) fn vms(state: &State, reported: Option<&Reported>) -> Vec<VmSummary> 
                 summary.moving = record
                     .moving()
                     .map(|open| of_move(state, name, open, Some(status)));
-                if state.nodes[&node].is_vacating()
+                if record.leaves && summary.error.is_some() {
+                    summary.unmovable = true;
+                } else if state.nodes[&node].is_vacating()
                     && let Some(last) = record.failed_to_vacate(crate::clock::now())
                     && let MoveOutcome::Kept(why) = &last.outcome
                 {

@@ -312,6 +312,30 @@ fn a_vm_that_older_nodes_cannot_serve_is_not_shut_down() {
     );
 }
 
+#[test]
+fn a_paused_vm_is_not_shut_down() {
+    stays_after_refusals("it is paused: `unibody vm resume fenced` lets it run");
+}
+
+#[test]
+fn a_guest_that_does_not_shut_down_holds_up_no_other_and_stays_after_the_maintenance() {
+    let (mut state, node) = (cluster_with_vms(3), FIRST);
+    state.apply_all(["isolated", "pinned"].map(|name| run_vm(name, false, None)));
+    state.apply_all([Command::Maintenance { node, on: true }]);
+    for second in 0..30 {
+        settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
+        state.apply(&keep(&state, "fenced")).ok();
+    }
+    assert!(state.vms["fenced"].leaves);
+    state.apply_all([run_vm("pinned", true, None)]);
+    for (second, moving) in [(30, None), (200, Some("pinned"))] {
+        settle_at(&mut state, 0, NOW + second, |_| Some(Lacks::default()));
+        assert_eq!(state.moving_on(FIRST).map(String::as_str), moving);
+    }
+    state.apply_all([Command::Maintenance { node, on: false }]);
+    assert!(!state.vms["fenced"].leaves);
+}
+
 /// `reason` is a literal, because released versions store and read it.
 fn stays_after_refusals(reason: &str) {
     let (mut state, node) = (cluster_with_vms(3), FIRST);

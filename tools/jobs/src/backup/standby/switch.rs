@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use unibody_client::ancestry::{Fresh, Listed, Receipt, Site, Tree, Unclear, fork, place_of};
 use unibody_client::api::VmDefinition;
 use unibody_client::definition::spec_of;
+use unibody_client::vm_control::WAIT_SECONDS;
 use unibody_state::{Ancestry, BackupJob, Findings, RecoveryPoint, StandbyCommand};
 use unibody_vmm_adapter::VmSpec;
 
@@ -21,8 +22,6 @@ use crate::backup::store::{Occasion, store};
 use crate::backup::tracking;
 use crate::vm::kills::Kills;
 
-/// The default for [`StandbyWork::timeout`](unibody_client::standby::StandbyWork::timeout).
-const STOP_SECONDS: u64 = 300;
 /// How long a standby may take to notice a backup, to do that after a failed round, and to apply it.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -205,11 +204,17 @@ impl Job<'_> {
             }
         }
         let (seconds, kills) = (
-            self.work.timeout.unwrap_or(STOP_SECONDS),
+            self.work.timeout.unwrap_or(WAIT_SECONDS),
             Kills::watch(self.client, name)?,
         );
-        self.client.stop_vm(name, seconds)?;
+        self.client.stop_vm(name, self.work.timeout)?;
+        let asked = Instant::now();
         while self.client.vm(name)?.summary.node.is_some() {
+            ensure!(
+                self.work.timeout.is_some() || asked.elapsed().as_secs() < seconds,
+                "the guest of VM {name} has not shut down within {seconds} s, so it is not handed over. It stops when it has: repeat \
+                 this command then, or run `unibody vm start {name}` to keep it here. --timeout kills it"
+            );
             self.caller.check()?;
             std::thread::sleep(PAUSE);
         }

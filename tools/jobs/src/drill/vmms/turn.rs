@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use unibody_client::api::VmDetail;
+use unibody_client::api::VmReboot;
 use unibody_client::drills::Step;
 use unibody_dataplane::frontend::Negotiated;
 
@@ -150,9 +151,9 @@ impl<'a> Vm<'a> {
         self.console.listen();
         let (client, name) = (&self.session.client, &self.session.name);
         let (boots, began) = (self.console.heard.boots, self.session.now());
-        let swap = || client.swap_vm(name, vmm.name.clone(), SHUTDOWN);
+        let swap = || client.swap_vm(name, vmm.name.clone(), VmReboot::within(SHUTDOWN));
         let asked = match from {
-            Some(from) if from == vmm.name => client.reboot_vm(name, SHUTDOWN),
+            Some(from) if from == vmm.name => client.reboot_vm(name, VmReboot::within(SHUTDOWN)),
             Some(_) => swap(),
             None => swap().and_then(|()| client.start_vm(name, Some(self.session.plan.here.clone()))),
         };
