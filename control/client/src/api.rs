@@ -391,6 +391,9 @@ pub struct Maintenance {
     /// VMs that cannot be moved alive stay on the node. Otherwise they are shut down, and started on another.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub live_only: bool,
+    /// Start it although the majority or an only copy of data needs the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// The memory for VMs on a node.

@@ -266,11 +266,8 @@ impl Client {
     }
 
     /// Starts or ends the maintenance of a node.
-    pub fn set_maintenance(&self, node: &str, on: bool, live_only: bool) -> Result<()> {
-        self.post(
-            &path("nodes", node, "/maintenance"),
-            &Maintenance { on, live_only },
-        )
+    pub fn set_maintenance(&self, node: &str, request: &Maintenance) -> Result<()> {
+        self.post(&path("nodes", node, "/maintenance"), request)
     }
 
     /// Sets the memory for VMs on a node. With `None` its configuration applies again.

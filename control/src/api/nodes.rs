@@ -22,6 +22,7 @@ use super::extract::{JsonBody, Path};
 use super::{Api, Done, Reply, disks, web};
 use crate::access::Identity;
 use crate::cluster::handle::ask::ACTION_TIMEOUT;
+use crate::cluster::handle::needed::why_needed;
 use crate::cluster::handle::propose::check_format;
 use crate::disks::file_path;
 use crate::failure::{Failure, busy, conflict, find_node, name_of, unavailable, unconfirmed};
@@ -62,14 +63,28 @@ pub(super) async fn drain_node(
     vacate(&api, node, on, live_only, Command::Drain { node, on }).await
 }
 
-/// Starts or ends the maintenance of a node. Its VMs move to other nodes, and its data stays.
+/// Starts or ends the maintenance of a node. Its VMs move to other nodes, and its data stays. Without `force` it is refused
+/// while the majority or an only copy of data needs the node.
 #[utoipa::path(post, path = "/v1/nodes/{node}/maintenance", params(("node" = String, Path)), request_body = Maintenance, responses((status = 204)))]
 pub(super) async fn maintain_node(
     State(api): State<Api>,
     Path(node): Path<String>,
-    JsonBody(Maintenance { on, live_only }): JsonBody<Maintenance>,
+    JsonBody(Maintenance { on, live_only, force }): JsonBody<Maintenance>,
 ) -> Done {
-    let node = find_node(&api.view().await.0.state, &node)?;
+    let (view, _) = api.view().await;
+    let node = find_node(&view.state, &node)?;
+    if on && !force {
+        let reported = api.disk_reports(&view.state).await;
+        let voters = Vec::from_iter(api.cluster.status().voters.iter().copied());
+        let reasons = why_needed(&view.state, &voters, &reported, node);
+        if !reasons.is_empty() {
+            return Err(conflict(format!(
+                "node {} must not go down now: {}. Mend that first, or add --force if guests may wait for the node",
+                name_of(&view.state, node),
+                reasons.join("; ")
+            )));
+        }
+    }
     vacate(&api, node, on, live_only, Command::Maintenance { node, on }).await
 }
 

@@ -3,13 +3,13 @@
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use serde_json::json;
-use unibody_client::api::{ClusterStatus, FailOver};
+use unibody_client::api::{FailOver, Maintenance};
 use unibody_client::text::size;
 
 use super::drain::{find_node, wait_empty};
 use crate::flags::node::NodeArgs;
 use crate::machine::Machine;
-use crate::output::{Out, parse_size, warn};
+use crate::output::{Out, parse_size};
 
 /// The fixed part of the memory that is kept for the system and the node, bytes.
 const RESERVE_BYTES: u64 = 2 << 30;
@@ -33,6 +33,9 @@ pub(crate) enum HostingCommand {
         /// Leave VMs on the node that cannot be live-migrated, instead of shutting them down.
         #[arg(long, conflicts_with = "off")]
         live_only: bool,
+        /// Go on although the majority or the only copy of some data needs the node. Guests then wait while it is down.
+        #[arg(long, conflicts_with = "off")]
+        force: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -88,17 +91,20 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             off,
             wait,
             live_only,
+            force,
             node,
         } => {
             let client = node.cluster()?;
-            client.set_maintenance(&name, !off, live_only)?;
-            let warnings = match off {
-                true => Vec::new(),
-                false => reboot_warnings(&client.status()?, &name)?,
+            let request = Maintenance {
+                on: !off,
+                live_only,
+                force,
             };
-            warn(&warnings);
+            client.set_maintenance(&name, &request)?;
             if wait {
                 wait_empty(&client, &name, true, out)?;
+                // A reboot follows, and the cluster may have come to need the node meanwhile.
+                client.set_maintenance(&name, &request)?;
             }
             let end = format!("`unibody node maintenance {name} --off` ends the maintenance");
             let text = match (off, wait) {
@@ -108,7 +114,7 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             };
             out.done(
                 &text,
-                &json!({ "node": name, "maintenance": !off, "empty": wait, "warnings": warnings }),
+                &json!({ "node": name, "maintenance": !off, "empty": wait }),
             )
         }
         HostingCommand::Set { name, memory, node } => {
@@ -153,33 +159,6 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
     }
 }
 
-/// What would stop working while a node is down.
-fn reboot_warnings(status: &ClusterStatus, name: &str) -> Result<Vec<String>> {
-    let id = find_node(status, name)?.id;
-    let mut warnings = Vec::new();
-    let voters = status
-        .nodes
-        .iter()
-        .filter(|node| matches!(&*node.role, "leader" | "voter"));
-    if 2 * voters.clone().filter(|node| node.alive && node.id != id).count() <= voters.count() {
-        warnings.push(format!(
-            "the cluster has no majority without node {name}: all volumes wait while it is down"
-        ));
-    }
-    let volumes = status.volumes.iter().map(|volume| &volume.volume);
-    let mut exposed = volumes.filter(|volume| {
-        volume.mirror == 1 || volume.in_sync < volume.replicas || volume.chunks_with_one_copy.is_some()
-    });
-    if let Some(first) = exposed.next() {
-        warnings.push(format!(
-            "node {name} may have the only current copy of data of volume {} and {} more: check `unibody volume list` before a reboot",
-            first.name,
-            exposed.count()
-        ));
-    }
-    Ok(warnings)
-}
-
 /// The default memory for VMs on a machine whose disks each have a cache of `cache_bytes`, bytes.
 pub(crate) fn default_memory(machine: &Machine, cache_bytes: u64) -> Result<u64> {
     let unknown = "/proc/meminfo does not show the memory of this machine: use --memory";
@@ -197,8 +176,6 @@ fn memory_for_vms(total: u64, caches: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use unibody_client::api::{NodeSummary, VolumeSummary};
-
     use super::*;
 
     #[test]
@@ -207,26 +184,5 @@ mod tests {
         assert_eq!(memory_for_vms(100 << 30, 8 << 30), 85 << 30);
         assert_eq!(memory_for_vms(2 << 30, 0), 1 << 30);
         assert!(default_memory(&Machine::read(&[]), 0).unwrap() > 0);
-    }
-
-    #[test]
-    fn maintenance_warns_of_a_lost_majority_and_of_single_copies() {
-        let node = |id| NodeSummary {
-            id,
-            name: format!("n{id}"),
-            role: "voter".into(),
-            alive: true,
-            ..NodeSummary::default()
-        };
-        let mut status = ClusterStatus {
-            nodes: (1..=3).map(node).collect(),
-            volumes: vec![VolumeSummary::default()],
-            ..ClusterStatus::default()
-        };
-        assert!(reboot_warnings(&status, "n1").unwrap().is_empty());
-        status.nodes[1].alive = false;
-        status.volumes[0].volume.mirror = 1;
-        let warnings = reboot_warnings(&status, "n1").unwrap();
-        assert!(warnings[0].contains("no majority") && warnings[1].contains("only current copy"));
     }
 }

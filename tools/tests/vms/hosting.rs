@@ -50,9 +50,38 @@ fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
 #[test]
 fn a_node_in_maintenance_serves_a_volume_that_no_other_node_can_take() {
     let cluster = Cluster::start(1, "64M");
-    cluster.run(1, &["node", "maintenance", "n1"]);
+    cluster.refuses(1, &["node", "maintenance", "n1"], "no majority");
+    cluster.run(1, &["node", "maintenance", "n1", "--force"]);
     cluster.run(1, &["volume", "create", "data", "--size", "64M", "--mirror", "1"]);
     assert!(cluster.json(1, &["volume", "attach", "data"])["socket"].is_string());
+}
+
+#[test]
+fn maintenance_is_refused_while_the_majority_or_an_only_copy_needs_the_node() {
+    let cluster = Cluster::start(3, "64M");
+    let maintain = |node: &'static str| ["node", "maintenance", node];
+    cluster.create_volume("mirrored");
+    cluster.wait_whole(1);
+    cluster.run(1, &maintain("n2"));
+    cluster.refuses(1, &maintain("n3"), "no majority (down or in maintenance: n2)");
+    cluster.run(1, &["node", "maintenance", "n2", "--off"]);
+
+    cluster.run(
+        1,
+        &["volume", "create", "single", "--size", "4M", "--copies", "1"],
+    );
+    let mut refused = 0;
+    for node in ["n1", "n2", "n3"] {
+        let output = cluster.command(1, &maintain(node)).output().unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            output.status.success() || said.contains("of these volumes: single."),
+            "{said}"
+        );
+        refused += usize::from(!output.status.success());
+        cluster.run(1, &["node", "maintenance", node, "--off"]);
+    }
+    assert!(refused > 0);
 }
 
 #[test]
@@ -104,6 +133,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
 
     start_without_ha(&cluster, "n1");
 
+    cluster.wait_whole(1);
     // The node cannot write its note of a move, so the VM does not move alive, and is shut down.
     std::fs::create_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
     cluster.run(2, &["node", "maintenance", "n1", "--wait"]);

@@ -75,6 +75,7 @@ fn moves_with_equal_memory(vmm: VmmKind) {
     cluster.kill(1);
     cluster.restart(1);
     assert_eq!(cluster.boots_after_work("web"), 2);
+    cluster.wait_whole(3);
     cluster.run(3, &["node", "maintenance", "n1", "--live-only", "--wait"]);
     assert_eq!((settled(&cluster), cluster.boots_after_work("web")), (2, 2));
     assert_eq!(volume(&cluster.status(1), "web")["owner"], "n2");

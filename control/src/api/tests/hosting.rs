@@ -133,7 +133,7 @@ fn a_definition_replaces_only_the_one_that_the_client_has_read() {
 fn a_waiting_vm_lists_what_the_node_lacks_and_starts_once_that_is_there() {
     let node = Node::start();
     node.vms.lock().lacks = vec!["no VMM".into()];
-    node.post("/v1/nodes/n1/maintenance", json!({ "on": true }));
+    node.post("/v1/nodes/n1/maintenance", json!({ "on": true, "force": true }));
     assert_eq!(define(&node, &format!("m {}", 2u64 << 30)).0, 204);
     let refused = node.send("POST", "/v1/vms/m/start", &json!({ "node": "n1" }));
     assert_refused(refused, 409, "2048 MiB are needed");

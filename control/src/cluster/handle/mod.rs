@@ -6,6 +6,7 @@
 
 pub(crate) mod any_node;
 pub(crate) mod ask;
+pub(crate) mod needed;
 pub(crate) mod networks;
 pub(crate) mod outage;
 mod peers;
