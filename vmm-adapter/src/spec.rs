@@ -15,7 +15,9 @@ mod first_boot;
 mod machine;
 mod memory;
 mod network;
+mod once;
 mod pending;
+mod revoked;
 mod volume;
 
 use std::collections::BTreeSet;
@@ -28,6 +30,8 @@ pub(crate) use machine::Layout;
 pub use machine::{Machine, Slot};
 pub use memory::Memory;
 pub use network::{NETWORKS_MAX, NetworkSpec, NicModel, PUBLISH_MAX, Publish};
+pub use once::{Once, SetupStep};
+pub use revoked::Revoked;
 use serde::{Deserialize, Serialize};
 pub use volume::{Bus, VolumeSpec};
 

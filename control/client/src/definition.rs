@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use unibody_state::{
     FORMAT_OLDEST, FORMAT_WITH_ADDRESSES, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION,
-    FORMAT_WITH_NETWORKS, FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
+    FORMAT_WITH_NETWORKS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
 };
 use unibody_vmm_adapter::guest::BUILT_IN;
 use unibody_vmm_adapter::spec::{Boot, Machine, NetworkSpec};
-use unibody_vmm_adapter::{Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
+use unibody_vmm_adapter::{CloudInit, Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
 
 use crate::vm_control::{NicLink, NicNeed, VmChange, VmNeeds};
 use crate::{Target, text};
@@ -163,6 +163,25 @@ impl Definition {
         all
     }
 
+    /// Adds what a cluster with this control format records in a definition. `before` is the one that it replaces.
+    pub fn complete(&mut self, before: Option<&VmSpec>, format: u32) {
+        if let Some(cloud_init) = &mut self.spec.cloud_init {
+            cloud_init.follow(before.and_then(|before| before.cloud_init.as_ref()));
+            if format < FORMAT_WITH_SAFE_DEFAULTS {
+                cloud_init.drop_record();
+            }
+        }
+    }
+
+    /// The definition of a VM that is being started, if that changes it.
+    pub fn at_start(json: &str) -> Option<String> {
+        let mut definition = Definition::parse(json).ok()?;
+        let cloud_init = definition.spec.cloud_init.as_mut()?;
+        let before = cloud_init.once;
+        cloud_init.start();
+        (cloud_init.once != before).then(|| serde_json::to_string(&definition).ok())?
+    }
+
     /// Applies a change. Returns the same as [`Definition::to_json`].
     pub fn amend(mut self, change: &VmChange) -> Result<(VmNeeds, String), String> {
         let without_drive = self.vmm_without(Feature::Cdrom);
@@ -277,7 +296,9 @@ impl Definition {
         };
         let has_new_device =
             imported().next().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
+        let has_record = |one: &CloudInit| one.once.is_some() || one.revoked != Default::default();
         let formats = [
+            (FORMAT_WITH_SAFE_DEFAULTS, spec.cloud_init.iter().any(has_record)),
             (FORMAT_WITH_ADDRESSES, spec.updates_network()),
             (
                 FORMAT_WITH_VMMS,

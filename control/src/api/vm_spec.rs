@@ -5,8 +5,8 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use unibody_client::api::VmDefinition;
 use unibody_client::definition::{Definition, ends_protection};
-use unibody_client::vm_control::NicLink;
-use unibody_state::{DefinitionDigest, EventKind, Replaces, Role};
+use unibody_client::vm_control::{NicLink, VmNeeds};
+use unibody_state::{DefinitionDigest, EventKind, Replaces, Role, State as Control};
 use unibody_vmm_adapter::VmSpec;
 
 use super::extract::{JsonAsSent, JsonBody, Making, Path};
@@ -18,6 +18,17 @@ use crate::failure::{Failure, bad_request, conflict, unavailable, unconfirmed};
 
 fn tag(definition: &str) -> String {
     format!("\"{:032x}\"", DefinitionDigest::of(definition).0)
+}
+
+/// See [`Definition::complete`].
+fn complete(state: &Control, needs: VmNeeds, json: String) -> Result<(VmNeeds, String), Failure> {
+    let Ok(mut definition) = Definition::parse(&json) else {
+        return Ok((needs, json));
+    };
+    let before = state.vms.get(&needs.name);
+    let before = before.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
+    definition.complete(before.as_ref().map(|before| &before.spec), state.format);
+    definition.to_json().map_err(bad_request)
 }
 
 /// The definition of a VM, as `PUT` takes it. A key that has its default is left out. Viewers use `/v1/vms/{name}`, which has no secrets.
@@ -129,7 +140,7 @@ pub(super) async fn define_vm(
         {
             return Err(conflict(format!(
                 "cloud-init in VM {name} sets the network only at its first boot, and would ignore the addresses: change \
-                 `cloud_init.instance` too, which repeats that set-up, or use `unibody vm set`"
+                 `cloud_init.instance` too, or use `unibody vm set`"
             )));
         }
     }
@@ -163,6 +174,7 @@ pub(super) async fn define_vm(
             &is_taken,
         )
         .map_err(bad_request)?;
+    let (needs, definition) = complete(state, needs, definition)?;
     let mut dropped = before.map(|spec| spec.volumes.clone()).unwrap_or_default();
     dropped.retain(|volume| !needs.volumes.contains(volume));
     let volumes = needs.volumes.clone();

@@ -34,10 +34,11 @@ use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State, Vm}
 use super::context::{Context, Input, Running};
 use super::host_volumes::HostVolumes;
 use super::migration::{Departure, Move};
-use super::placed::{forget_placement, placement, record_placement};
+use super::placed::{forget_placement, placement};
+use super::start::start;
+use super::start_order;
 use super::turns::Turns;
 use super::wishes::{choose_other_node, cpu_limits, end_of};
-use super::{nics, start_order};
 use crate::agent::volumes::Volumes;
 use crate::random::random;
 use crate::shutdown::Clock;
@@ -363,22 +364,13 @@ impl VmController {
                     continue;
                 }
                 let (node, turns) = (context.clone(), Arc::clone(&self.turns));
-                let (state, vm) = (Arc::clone(state), Arc::clone(vm));
+                let state = Arc::clone(state);
                 self.vms.entry(name.clone()).or_default().asking = None;
-                if node.networks.has_taps(name, &vm) {
+                if node.networks.has_taps(name, vm) {
                     self.connected.insert(name.clone());
                 }
                 self.work(context, name, None, move |host, name, _| {
-                    forget_placement(&node.state_dir, name)?;
-                    let nics = nics::connect(&node.networks, &state, name, &vm)?;
-                    let _turn = turns.take();
-                    // The VM may have been stopped or placed elsewhere while it waited for its turn.
-                    let now = &node.cluster.view().state;
-                    if now.shutdown.is_some() || end_of(now, node.me, name, Some(vm.epoch)).is_some() {
-                        return Ok(());
-                    }
-                    host.start(&vm.spec.definition, &sockets, &nics, vm.generation)?;
-                    record_placement(&node.state_dir, name, vm.epoch)
+                    start(&node, host, &turns, &state, name, &sockets)
                 });
             }
         }

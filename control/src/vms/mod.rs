@@ -13,6 +13,7 @@ mod lacks;
 mod migration;
 mod nics;
 mod placed;
+mod start;
 mod start_order;
 mod turns;
 mod wishes;

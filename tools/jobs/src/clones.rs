@@ -8,7 +8,7 @@ use unibody_client::definition::without_inserted;
 use unibody_client::snapshots::Kind;
 use unibody_client::tasks::Addressing;
 use unibody_client::{Serving, Target};
-use unibody_state::is_name;
+use unibody_state::{FORMAT_WITH_SAFE_DEFAULTS, is_name};
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, NetworkSpec, VmSpec};
 
 use crate::caller::Caller;
@@ -166,8 +166,18 @@ fn volume_name(vm: &str, volume: &str, clone: &str) -> String {
     }
 }
 
-/// The definition of a clone or a restored copy. It has its own volumes, MACs and identity, and no published ports or addresses.
-pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
+/// What a copy of a VM is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Another machine, which needs its own ssh host keys.
+    Clone,
+    /// The same machine at an earlier time.
+    Restore,
+}
+
+/// The definition of a clone or a restored copy, for a cluster with this control format. It has its own volumes, MACs and
+/// identity, and no published ports or addresses.
+pub(crate) fn renamed(original: &VmSpec, name: &str, purpose: Purpose, format: u32) -> Result<VmSpec> {
     let mut spec = VmSpec {
         name: name.to_owned(),
         serial_log: None,
@@ -188,10 +198,24 @@ pub(crate) fn renamed(original: &VmSpec, name: &str) -> Result<VmSpec> {
         (nic.addresses, nic.ip, nic.gateway) = Default::default();
     }
     if let Some(cloud_init) = &mut spec.cloud_init {
-        (cloud_init.instance, cloud_init.hostname) = (unique(), None);
-        cloud_init.network_config = None;
+        cloud_init.become_copy(unique(), purpose == Purpose::Clone);
+        (cloud_init.hostname, cloud_init.network_config) = (None, None);
+        if format < FORMAT_WITH_SAFE_DEFAULTS {
+            cloud_init.drop_record();
+        }
     }
     Ok(spec)
+}
+
+/// The definition of a VM that is restored under its own name. It says that the VM is not new.
+pub(crate) fn returned(original: &VmSpec, format: u32) -> VmSpec {
+    let mut spec = original.clone();
+    if format >= FORMAT_WITH_SAFE_DEFAULTS
+        && let Some(cloud_init) = &mut spec.cloud_init
+    {
+        cloud_init.once.get_or_insert_default();
+    }
+    spec
 }
 
 /// Says what a clone or a restored copy lacks of its original, if the user may miss it.
@@ -231,7 +255,7 @@ fn clone_of(
     number: usize,
     status: &ClusterStatus,
 ) -> Result<VmSpec> {
-    let mut spec = renamed(original, name)?;
+    let mut spec = renamed(original, name, Purpose::Clone, status.format)?;
     if *wanted != Addressing::default() {
         let had = original.networks.iter().filter(|nic| nic.network.is_some());
         spec.networks
@@ -405,13 +429,19 @@ mod tests {
     fn a_clone_keeps_its_allow_list_and_not_the_addresses() {
         let text = "name = 'a'\nmemory = '32M'\n[boot]\nkernel = '/k'\n[[networks]]\nnetwork = 'office'\naddresses = ['10.0.0.5']\nallow = []";
         let original = VmSpec::parse_unplaced(text).unwrap();
-        let clone = renamed(&original, "b").unwrap();
+        let clone = renamed(&original, "b", Purpose::Clone, unibody_state::FORMAT).unwrap();
         assert!(
             left_out(&original, &clone)
                 .unwrap()
                 .contains("the `addresses` of a")
         );
-        assert_eq!(left_out(&clone, &renamed(&clone, "c").unwrap()), None);
+        assert_eq!(
+            left_out(
+                &clone,
+                &renamed(&clone, "c", Purpose::Clone, unibody_state::FORMAT).unwrap()
+            ),
+            None
+        );
         assert!(clone.networks[0].allow.is_some());
     }
 

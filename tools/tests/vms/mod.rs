@@ -10,6 +10,7 @@ mod create;
 mod crowding;
 mod files;
 mod full;
+mod first_boot;
 mod hardware;
 mod hosting;
 mod import;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::addresses::network_config;
-use super::{SpecError, VmSpec, check_name, invalid};
+use super::{Once, Revoked, SetupStep, SpecError, VmSpec, check_name, invalid};
 use crate::user_data::is_mime;
 
 /// Maximum size of the user data, and of a network configuration, in bytes.
@@ -26,7 +26,7 @@ const DISK: usize = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloudInit {
-    /// The instance id. When it changes, cloud-init repeats its first-boot setup.
+    /// The instance id. When it changes, cloud-init repeats its first-boot setup, except for the steps in `once`.
     pub instance: String,
     /// The guest's host name. The default is the VM's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,6 +50,12 @@ pub struct CloudInit {
     /// `network_config` always does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub update_network: bool,
+    /// What the guest gets only once. Without this key it has got everything, unless the VM is new.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub once: Option<Once>,
+    /// The keys and users that no longer open the guest.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub revoked: Revoked,
 }
 
 impl CloudInit {
@@ -86,7 +92,7 @@ impl CloudInit {
                 ));
             }
         }
-        Ok(())
+        self.revoked.check()
     }
 
     /// A new instance id. It does not include the VM's name: together they could exceed the length limit.
@@ -127,7 +133,7 @@ impl CloudInit {
             .to_string()
     }
 
-    fn user_data_file(&self, updates_network: bool) -> String {
+    pub(super) fn user_data_file(&self, updates_network: bool) -> String {
         let mut config = json!({ "user": { "name": self.user.as_deref().unwrap_or(USER) } });
         // The schema of cloud-init forbids an empty list.
         if !self.ssh_keys.is_empty() {
@@ -142,23 +148,33 @@ impl CloudInit {
         if updates_network {
             config["updates"] = json!({ "network": { "when": ["boot-new-instance", "boot"] } });
         }
+        if self.once().host_keys == SetupStep::Skipped {
+            config["ssh_deletekeys"] = json!(false);
+        }
         let ours = format!("#cloud-config\n{config}\n");
-        let Some(theirs) = &self.user_data else {
+        let theirs = self
+            .user_data
+            .as_deref()
+            .filter(|_| self.once().user_data != SetupStep::Skipped);
+        let revoking = self.revoking_script();
+        if theirs.is_none() && revoking.is_none() {
             return ours;
-        };
-        let end = boundary(&ours, theirs);
+        }
+        let end = boundary(&ours, theirs.unwrap_or_default());
         let part = |kind: &str, text: &str| {
             let text = quoted(text);
             format!("--{end}\nContent-Type: {kind}\nContent-Transfer-Encoding: quoted-printable\n\n{text}\n")
         };
-        let theirs = match is_mime(theirs) {
+        let revoking = revoking.map_or(String::new(), |script| part("text/cloud-boothook", &script));
+        let theirs = match theirs {
+            None => String::new(),
             // MIME user data has its own headers, so it is a valid part as it is. cloud-init walks through its nested parts.
-            true => format!("--{end}\n{}\n", theirs.trim_start()),
+            Some(theirs) if is_mime(theirs) => format!("--{end}\n{}\n", theirs.trim_start()),
             // cloud-init detects the type of a text/plain part from its first line.
-            false => part("text/plain", theirs),
+            Some(theirs) => part("text/plain", theirs),
         };
         format!(
-            "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{end}\"\n\n{}{theirs}--{end}--\n",
+            "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{end}\"\n\n{}{revoking}{theirs}--{end}--\n",
             part("text/cloud-config", &ours),
         )
     }

@@ -7,6 +7,7 @@ use unibody_state::fixtures::{numbered_node, run_vm};
 
 use super::*;
 use crate::vm_host::VmNic;
+use crate::vms::placed::record_placement;
 use crate::vms::wishes::End;
 
 const A: NodeId = NodeId(1);

@@ -195,9 +195,10 @@ fn plan_vm<'a>(
         .volumes
         .iter_mut()
         .for_each(|volume| volume.socket.clear());
+    let format = client.status()?.format;
     let mut spec = match original.name == name {
-        true => original.clone(),
-        false => clones::renamed(&original, name)?,
+        true => clones::returned(&original, format),
+        false => clones::renamed(&original, name, clones::Purpose::Restore, format)?,
     };
     ensure!(
         !client.status()?.vms.iter().any(|vm| vm.name == name),

@@ -11,8 +11,8 @@ use unibody_client::{Client, Serving, Target};
 use unibody_jobs::Caller;
 use unibody_jobs::vm::create::{check, volume_name};
 use unibody_jobs::worker::VARIABLES_BYTES;
-use unibody_state::{FORMAT_WITH_ADDRESSES, FORMAT_WITH_GUESTS, FORMAT_WITH_VMMS};
-use unibody_vmm_adapter::spec::NetworkSpec;
+use unibody_state::{FORMAT_WITH_ADDRESSES, FORMAT_WITH_GUESTS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS};
+use unibody_vmm_adapter::spec::{NetworkSpec, SetupStep};
 use unibody_vmm_adapter::{CloudInit, VmSpec};
 
 use super::definition::fetch;
@@ -83,6 +83,12 @@ impl SetArgs {
         let is_rewired = links(old) != links(&new) || new.has_static_network();
         if let Some(cloud_init) = &mut new.cloud_init {
             let had = old.cloud_init.as_ref();
+            if self.settings.user_data.is_some()
+                && had.is_some()
+                && status.format >= FORMAT_WITH_SAFE_DEFAULTS
+            {
+                cloud_init.once.get_or_insert_default().user_data = SetupStep::Due;
+            }
             // cloud-init decides by the user data of the boot before whether it sets the network again.
             let is_ignored = is_rewired && !old.updates_network();
             if had.is_some_and(|had| is_ignored || first_boot(had) != first_boot(cloud_init)) {
@@ -161,10 +167,11 @@ pub(super) fn run(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
         lines[0] += &format!("; if it runs, `unibody vm reboot {name}` applies that");
     }
     let instances = old.cloud_init.iter().zip(&new.cloud_init);
-    lines.extend(instances.filter(|(old, new)| old.instance != new.instance).map(|_| {
-        "cloud-init repeats its first-boot set-up at the next start: the guest gets new ssh host keys, and its user data runs again"
-            .to_owned()
-    }));
+    lines.extend(
+        instances
+            .filter(|(old, new)| old.instance != new.instance)
+            .map(|_| "cloud-init applies that at the next start".to_owned()),
+    );
     let addresses = |spec: &VmSpec| {
         let of = |nic: &NetworkSpec| {
             nic.ip

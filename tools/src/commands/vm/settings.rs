@@ -121,7 +121,7 @@ pub(super) struct Settings {
     hostname: Option<String>,
     /// User data for cloud-init: a script, a file that begins with #cloud-config, or a multipart MIME message.
     #[arg(long, value_name = "FILE", help_heading = LOGIN)]
-    user_data: Option<PathBuf>,
+    pub(super) user_data: Option<PathBuf>,
     /// Whether it gets settings for cloud-init. Turn it off for an image with its own users.
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true, help_heading = LOGIN)]
     cloud_init: Option<bool>,

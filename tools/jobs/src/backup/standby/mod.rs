@@ -31,7 +31,7 @@ use super::repository::Repository;
 use super::store::definition;
 use super::tracking;
 use crate::caller::Caller;
-use crate::clones::renamed;
+use crate::clones::{Purpose, renamed};
 
 /// The default for [`StandbySettings::lag_max`].
 const LAG_MAX: u32 = 3600;
@@ -387,7 +387,8 @@ impl Job<'_> {
         );
         let original = VmSpec::parse_unplaced(&point.definition)?;
         let is_mapped = |network: &String| self.work.networks.contains_key(network);
-        let spec = renamed(&original, &name)?.changed(|spec| {
+        let format = self.client.status()?.format;
+        let spec = renamed(&original, &name, Purpose::Restore, format)?.changed(|spec| {
             spec.networks
                 .retain(|nic| nic.network.as_ref().is_some_and(is_mapped))
         });

@@ -23,8 +23,6 @@ export const firmwareOf = ({ boot }: Spec) =>
     .join(', ');
 
 const WHEN = 'Changes of the hardware apply at the next start.';
-const REPEATS =
-  'cloud-init then repeats its first-boot set-up: the guest gets new SSH host keys, and its user data runs again.';
 const FORMAT_WITH_ADDRESSES = 27;
 
 /** A choice that also offers what the definition has, such as different buses for its disks. */
@@ -276,7 +274,7 @@ export function Definition({ vm, stored }: { vm: Vm; stored: Stored }) {
     event.preventDefault();
     openAction({
       ...defineAction(vm, text, draft.from),
-      text: text.includes(draft.instance) ? `${WHEN} ${REPEATS}` : WHEN,
+      text: WHEN,
       note: () => <Diff old={old} next={text} />,
       result: () => void setDraft(undefined),
     });

@@ -1,0 +1,56 @@
+//! The start of a VM that is placed on this node and does not run. It has a thread of its own.
+
+use std::path::PathBuf;
+
+use unibody_client::definition::Definition;
+use unibody_state::{Command, DefinitionDigest, Refused, State, VmSpec};
+
+use super::context::Context;
+use super::nics;
+use super::placed::{forget_placement, record_placement};
+use super::turns::Turns;
+use super::wishes::end_of;
+use crate::vm_host::VmHost;
+
+/// Starts a VM as `state` has it. If that is no longer wanted, it does nothing.
+pub(super) fn start(
+    context: &Context,
+    host: &dyn VmHost,
+    turns: &Turns,
+    state: &State,
+    name: &str,
+    sockets: &[(String, PathBuf)],
+) -> Result<(), String> {
+    let vm = &state.vms[name];
+    forget_placement(&context.state_dir, name)?;
+    let nics = nics::connect(&context.networks, state, name, vm)?;
+    let _turn = turns.take();
+    // The VM may have been stopped or placed elsewhere while it waited for its turn.
+    let now = &context.cluster.view().state;
+    if now.shutdown.is_some() || end_of(now, context.me, name, Some(vm.epoch)).is_some() {
+        return Ok(());
+    }
+    let definition = match record_start(context, name, &vm.spec) {
+        Ok(definition) => definition,
+        // The next attempt has the newer definition.
+        Err(Refused::Overtaken { .. }) => return Ok(()),
+        Err(refused) => return Err(refused.to_string()),
+    };
+    host.start(&definition, sockets, &nics, vm.generation)?;
+    record_placement(&context.state_dir, name, vm.epoch)
+}
+
+/// Records that a guest gets its user data, before it can run that. Returns the definition to start.
+fn record_start(context: &Context, name: &str, spec: &VmSpec) -> Result<String, Refused> {
+    let Some(definition) = Definition::at_start(&spec.definition) else {
+        return Ok(spec.definition.clone());
+    };
+    context.commit(Command::DescribeVm {
+        name: name.to_owned(),
+        of: Some(DefinitionDigest::of(&spec.definition)),
+        definition: definition.clone(),
+        memory: spec.memory,
+        volumes: spec.volumes.clone(),
+    })?;
+    Ok(definition)
+}
