@@ -27,6 +27,7 @@ mod lines;
 mod logs;
 pub mod migration;
 mod mover;
+mod power_off;
 mod process;
 mod profile;
 mod qemu;
@@ -219,6 +220,11 @@ pub trait Vmm: Send + Sync {
     /// # Errors
     /// The VM runs under another VMM, or the VMM does not answer.
     fn status(&self, name: &str) -> Result<VmStatus, VmmError>;
+
+    /// Whether the VM's last process has written that it exits because its guest has powered off.
+    fn reports_power_off(&self, _name: &str) -> bool {
+        false
+    }
 
     /// The volumes of the running VM that are served, and to which the VMM will not connect again. This takes some
     /// seconds if there is a suspicion.

@@ -196,6 +196,8 @@ pub(crate) fn stop(
     let Some(process) = running_process(&dir, vmm)? else {
         return Ok(Stopped::WasNotRunning);
     };
+    // A full disk must not keep a guest from shutting down.
+    dir.note_request(&process).ok();
     let deadline = timeout.deadline();
     let left = || deadline.saturating_duration_since(Instant::now());
     let failure = loop {

@@ -25,6 +25,7 @@
 //! <root>/<name>/NAME.copy   a kernel, initramfs or firmware that the VMM could not read where it is
 //! <root>/<name>/vmm.conf    what the translator of the VMM has written for it
 //! <root>/<name>/killed      the last process of the VM that was killed
+//! <root>/<name>/asked       the last process of the VM whose guest was asked to shut down
 //! ```
 //!
 //! Invariants:
@@ -485,13 +486,17 @@ impl VmDir {
 
     /// The VM's state, if its process runs.
     pub(crate) fn running(&self) -> Result<Option<VmState>, VmmError> {
+        Ok(self.last_state()?.filter(|state| state.process.is_alive()))
+    }
+
+    /// The state of the VM's last process since the machine has booted.
+    pub(crate) fn last_state(&self) -> Result<Option<VmState>, VmmError> {
         let path = self.state_path();
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other.map_err(VmmError::io("reading the state", &path))?,
         };
-        let state = VmState::parse(&String::from_utf8_lossy(&bytes), &boot()?);
-        Ok(state.filter(|state| state.process.is_alive()))
+        Ok(VmState::parse(&String::from_utf8_lossy(&bytes), &boot()?))
     }
 
     /// The VM's state. Fails if the VM does not run.
@@ -579,6 +584,7 @@ impl VmDir {
             self.vnc_socket(),
             self.agent_socket(),
             self.media(),
+            self.path.join("asked"),
             self.configuration(),
         ];
         let all = fs::read_dir(&self.path)

@@ -160,6 +160,10 @@ pub struct VmSpec {
     /// Whether another node of the cluster starts the VM when its node is lost.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub ha: bool,
+    /// Whether the cluster leaves the VM stopped when its guest powers itself off, which only QEMU reports. Without this key, a new
+    /// VM gets `true`, and any other keeps what it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stay_off: Option<bool>,
     /// The only nodes of the cluster on which the VM runs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,

@@ -98,6 +98,7 @@ impl Definition {
             accelerator: _,
             vmm: _,
             ha: _,
+            stay_off: _,
             nodes: _,
             apart: _,
             order: _,
@@ -165,6 +166,10 @@ impl Definition {
 
     /// Adds what a cluster with this control format records in a definition. `before` is the one that it replaces.
     pub fn complete(&mut self, before: Option<&VmSpec>, format: u32) {
+        let usual = before.map_or(format >= FORMAT_WITH_SAFE_DEFAULTS, |before| {
+            before.stay_off == Some(true)
+        });
+        self.spec.stay_off = self.spec.stay_off.unwrap_or(usual).then_some(true);
         if let Some(cloud_init) = &mut self.spec.cloud_init {
             cloud_init.follow(before.and_then(|before| before.cloud_init.as_ref()));
             if format < FORMAT_WITH_SAFE_DEFAULTS {
@@ -298,7 +303,10 @@ impl Definition {
             imported().next().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
         let has_record = |one: &CloudInit| one.once.is_some() || one.revoked != Default::default();
         let formats = [
-            (FORMAT_WITH_SAFE_DEFAULTS, spec.cloud_init.iter().any(has_record)),
+            (
+                FORMAT_WITH_SAFE_DEFAULTS,
+                spec.cloud_init.iter().any(has_record) || spec.stay_off.is_some(),
+            ),
             (FORMAT_WITH_ADDRESSES, spec.updates_network()),
             (
                 FORMAT_WITH_VMMS,

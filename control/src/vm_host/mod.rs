@@ -160,6 +160,11 @@ pub trait VmHost: Send + Sync {
     /// If the guest could not be asked.
     fn ask_to_stop(&self, name: &str, timeout: Duration, cancelled: &AtomicBool) -> Result<(), String>;
 
+    /// Whether the guest of a VM that has ended has powered itself off, and the VM is to stay stopped by its definition.
+    fn stays_off(&self, _name: &str, _definition: &str) -> bool {
+        false
+    }
+
     /// Applies a change to a definition. `definition` and the result have the form that [`VmHost::check`] returns.
     ///
     /// # Errors

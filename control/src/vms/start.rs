@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use unibody_client::definition::Definition;
-use unibody_state::{Command, DefinitionDigest, Refused, State, VmSpec};
+use unibody_state::{Command, DefinitionDigest, EventKind, Refused, State, VmCommand, VmSpec};
 
 use super::context::Context;
 use super::nics;
-use super::placed::{forget_placement, record_placement};
+use super::placed::{forget_placement, placement, record_placement};
 use super::turns::Turns;
 use super::wishes::end_of;
 use crate::vm_host::VmHost;
 
-/// Starts a VM as `state` has it. If that is no longer wanted, it does nothing.
+/// Starts a VM as `state` has it. If that is no longer wanted, or its guest has just powered off for good, it starts nothing.
 pub(super) fn start(
     context: &Context,
     host: &dyn VmHost,
@@ -22,6 +22,17 @@ pub(super) fn start(
     sockets: &[(String, PathBuf)],
 ) -> Result<(), String> {
     let vm = &state.vms[name];
+    if placement(&context.state_dir, name) == Some(vm.epoch) && host.stays_off(name, &vm.spec.definition) {
+        // A refusal means that the VM has another placement by now.
+        if context
+            .commit(Command::Vm(name.to_owned(), VmCommand::PoweredOff(vm.epoch)))
+            .is_ok()
+        {
+            let text = format!("the guest of VM {name} has powered off, so the VM is stopped");
+            context.cluster.record(EventKind::Vm, name, text);
+        }
+        return forget_placement(&context.state_dir, name);
+    }
     forget_placement(&context.state_dir, name)?;
     let nics = nics::connect(&context.networks, state, name, vm)?;
     let _turn = turns.take();

@@ -40,16 +40,16 @@ impl Clones {
         volume(target, self, caller)
     }
 
-    /// The same for a VM. The clones are not started. With `new_tpm` each gets a blank TPM in place of a copy. The first gets
-    /// `addresses`, and each further one the next.
+    /// The same for a VM. The clones are not started. If it has a TPM, `new_tpm` must say whether each gets a blank one or a
+    /// copy. The first gets `addresses`, and each further one the next.
     pub fn of_vm(
         &self,
-        new_tpm: bool,
+        new_tpm: impl Into<Option<bool>>,
         addresses: &Addressing,
         target: &Target,
         caller: &Caller,
     ) -> Result<Vec<String>> {
-        vm(target, self, new_tpm, addresses, caller)
+        vm(target, self, new_tpm.into(), addresses, caller)
     }
 }
 
@@ -210,10 +210,11 @@ pub(crate) fn renamed(original: &VmSpec, name: &str, purpose: Purpose, format: u
 /// The definition of a VM that is restored under its own name. It says that the VM is not new.
 pub(crate) fn returned(original: &VmSpec, format: u32) -> VmSpec {
     let mut spec = original.clone();
-    if format >= FORMAT_WITH_SAFE_DEFAULTS
-        && let Some(cloud_init) = &mut spec.cloud_init
-    {
-        cloud_init.once.get_or_insert_default();
+    if format >= FORMAT_WITH_SAFE_DEFAULTS {
+        spec.stay_off.get_or_insert(false);
+        if let Some(cloud_init) = &mut spec.cloud_init {
+            cloud_init.once.get_or_insert_default();
+        }
     }
     spec
 }
@@ -272,7 +273,7 @@ fn clone_of(
 fn vm(
     target: &Target,
     args: &Clones,
-    new_tpm: bool,
+    new_tpm: Option<bool>,
     wanted: &Addressing,
     caller: &Caller,
 ) -> Result<Vec<String>> {
@@ -281,6 +282,14 @@ fn vm(
         &without_inserted(&client.vm(&args.name)?.definition, target)?,
         client.status()?,
     );
+    if original.boot.tpm.is_some() && new_tpm.is_none() {
+        bail!(
+            "VM {} has a TPM. With --new-tpm each clone gets a blank one, and disks that the old one unlocks need their recovery \
+             keys. With --copy-tpm all clones share its keys",
+            args.name
+        );
+    }
+    let new_tpm = new_tpm == Some(true);
     let specs = expand(&args.clones)?
         .iter()
         .enumerate()

@@ -91,7 +91,8 @@ fn a_tpm_keeps_its_keys_and_a_clone_can_get_others() {
     let first = seed(&cluster, 1, "a");
     cluster.move_vm("a", 2);
     assert_eq!(seed(&cluster, 2, "a"), first);
-    for (name, flags) in [("b", ""), ("c", " --new-tpm")] {
+    cluster.refuses(1, &words("vm clone a b"), "--new-tpm");
+    for (name, flags) in [("b", " --copy-tpm"), ("c", " --new-tpm")] {
         cluster.run(1, &words(&format!("vm clone a {name}{flags}")));
         cluster.start_vm(1, name).unwrap();
         cluster.console_shows(1, name, "both sectors");

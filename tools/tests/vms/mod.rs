@@ -18,6 +18,7 @@ mod machine;
 mod moves;
 pub(crate) mod named;
 mod operator;
+mod power_off;
 mod promises;
 mod real_servers;
 mod remote;

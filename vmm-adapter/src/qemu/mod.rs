@@ -62,6 +62,9 @@ const WAKING_PAUSE: Duration = Duration::from_millis(500);
 /// The event that QEMU writes to its log when it begins to exit.
 const EXIT_TRACE: &str = "qemu_system_shutdown_request";
 
+/// The reason in that event for a guest that has powered off: `guest-shutdown` in the `ShutdownCause` of QMP.
+const GUEST_SHUTDOWN: u32 = 6;
+
 /// The event that it writes there when its guest stops or goes on. So nobody has to wake it to ask.
 const STATE_TRACE: &str = "runstate_set";
 
@@ -189,6 +192,15 @@ impl Vmm for Qemu {
             }
             phase
         })
+    }
+
+    fn reports_power_off(&self, name: &str) -> bool {
+        let (dir, event) = (
+            self.root.vm(name),
+            format!("{EXIT_TRACE} reason={GUEST_SHUTDOWN}"),
+        );
+        let log = crate::logs::tail(&dir.log(), dir.log_mark());
+        log.lines().any(|line| line.ends_with(&event))
     }
 
     fn console(&self, name: &str) -> Result<UnixStream, VmmError> {

@@ -7,12 +7,13 @@ use serde_json::{Map, Value};
 use super::VmSpec;
 
 /// The keys that a cluster applies at once, or that the caller compares.
-const AT_ONCE: [&str; 11] = [
+const AT_ONCE: [&str; 12] = [
     "notes",
     "tags",
     "protected",
     "vmm",
     "ha",
+    "stay_off",
     "nodes",
     "apart",
     "order",

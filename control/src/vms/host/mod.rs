@@ -398,6 +398,11 @@ impl VmHost for Host {
         Ok(())
     }
 
+    fn stays_off(&self, name: &str, definition: &str) -> bool {
+        Definition::parse(definition).is_ok_and(|definition| definition.spec.stay_off == Some(true))
+            && self.root.has_powered_off(name)
+    }
+
     fn spec_of(&self, definition: &str) -> Result<serde_json::Value, String> {
         let spec = spec_of(&serde_json::from_str(definition).unwrap_or_default());
         spec.map(|spec| serde_json::json!(spec))

@@ -26,6 +26,9 @@ struct Offer {
     /// The run of the TPM's state.
     #[serde(default)]
     tpm_run: u64,
+    /// The guest was asked to shut down, so it starts again when it does.
+    #[serde(default)]
+    was_asked: bool,
 }
 
 fn remove(path: &Path) -> Result<(), String> {
@@ -99,6 +102,7 @@ impl VmMover for Host {
         let offer = Offer {
             run,
             tpm_run,
+            was_asked: self.root.was_asked(name),
             vm: self.step(name, |frozen| migration::offer(&self.root, name, frozen))?,
         };
         let line = serde_json::to_vec(&offer).map_err(|error| error.to_string())?;
@@ -140,12 +144,14 @@ impl VmMover for Host {
         from: &mut dyn Read,
     ) -> Result<(), String> {
         let mut parts = offer.splitn(2, |byte| *byte == b'\n');
-        let Offer { mut vm, run, tpm_run } = serde_json::from_slice(parts.next().unwrap_or_default())
-            .map_err(|error| {
-                format!(
-                    "the description of the VM can not be read ({error}): run the same version on both nodes"
-                )
-            })?;
+        let Offer {
+            mut vm,
+            run,
+            tpm_run,
+            was_asked,
+        } = serde_json::from_slice(parts.next().unwrap_or_default()).map_err(|error| {
+            format!("the description of the VM can not be read ({error}): run the same version on both nodes")
+        })?;
         (vm.seed, vm.spec.name) = (parts.next().unwrap_or_default().to_vec(), name.to_owned());
         place(&mut vm.spec, volumes, nics)?;
         remove(&self.root.uefi_variables(name))?;
@@ -163,7 +169,11 @@ impl VmMover for Host {
             Some((run, tpm_run)),
             load,
         );
-        loaded.map_err(|error| chain(&*error))
+        loaded.map_err(|error| chain(&*error))?;
+        match was_asked {
+            true => self.root.note_request(name).map_err(|error| chain(&error)),
+            false => Ok(()),
+        }
     }
 
     fn go_on(&self, name: &str) -> Result<(), String> {

@@ -55,12 +55,15 @@ pub enum VmCommand {
     },
     /// Its guest has ended for a reboot, while it had this definition. That frees its former addresses. Since format 27.
     Rebooted(DefinitionDigest),
+    /// Its guest has powered itself off under the placement with this number, so the VM is to stay stopped. Since format 28.
+    PoweredOff(u32),
 }
 
 impl VmCommand {
     /// See [`Command::format`](crate::Command::format).
     pub(crate) fn format(&self) -> u32 {
         match self {
+            VmCommand::PoweredOff(_) => crate::FORMAT_WITH_SAFE_DEFAULTS,
             VmCommand::Rebooted(_) => crate::FORMAT_WITH_ADDRESSES,
             _ => crate::FORMAT_WITH_GUESTS,
         }
@@ -94,6 +97,10 @@ impl State {
             VmCommand::EndRestore { generation, .. } if *generation != self.vm(name)?.generation => {
                 return Err(Refused::overtaken(name));
             }
+            VmCommand::PoweredOff(epoch) if *epoch != self.vm(name)?.epoch => {
+                return Err(Refused::overtaken(name));
+            }
+            VmCommand::PoweredOff(_) => return self.run_vm(name, false, None),
             VmCommand::Rebooted(of) => self.free_former_ips(name, *of)?,
             VmCommand::EndRestore { time, .. } => self.end_restore(name, *time)?,
         }

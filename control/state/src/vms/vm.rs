@@ -517,6 +517,22 @@ mod tests {
     }
 
     #[test]
+    fn a_power_off_stops_only_the_placement_that_it_names() {
+        let mut state = vm();
+        let format = crate::FORMAT_WITH_SAFE_DEFAULTS;
+        state.apply_all([Command::UseFormat { format }, run_vm("m", true, None)]);
+        let epoch = state.vms["m"].epoch;
+        let off = |epoch| Command::Vm("m".into(), crate::VmCommand::PoweredOff(epoch));
+        assert_eq!(
+            state.apply(&off(epoch.wrapping_sub(1))),
+            Err(Refused::overtaken("m"))
+        );
+        assert!(state.vms["m"].spec.run);
+        state.apply_all([off(epoch)]);
+        assert!(!state.vms["m"].spec.run);
+    }
+
+    #[test]
     fn the_shutdown_time_is_kept_until_the_vm_should_run_again() {
         let mut state = vm();
         let mut run = |run, seconds| {

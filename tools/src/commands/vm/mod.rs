@@ -95,6 +95,9 @@ enum VmCommand {
         /// Give each a blank TPM, as for a template. Disks whose keys are in the TPM then need their recovery keys.
         #[arg(long)]
         new_tpm: bool,
+        /// Give each a copy of the TPM, with all its keys. A VM with a TPM needs this or --new-tpm.
+        #[arg(long, conflicts_with = "new_tpm")]
+        copy_tpm: bool,
         #[command(flatten)]
         addresses: settings::AddressArgs,
     },
@@ -448,8 +451,10 @@ fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> 
             clones,
             start,
             new_tpm,
+            copy_tpm,
             addresses,
         } => {
+            let new_tpm = (new_tpm || copy_tpm).then_some(new_tpm);
             let clones = Clones::from(clones);
             let vms = clones.of_vm(new_tpm, &addresses.into(), &(&client).into(), &out.caller())?;
             for vm in vms.iter().filter(|_| start) {

@@ -55,6 +55,9 @@ pub(crate) fn until_started(client: &Client, name: &str) -> Result<VmDetail> {
         if matches!(vm.state.as_str(), "running" | "paused") && has_started(&detail) {
             return Ok(detail);
         }
+        if vm.state == "stopped" {
+            bail!("VM {name} has stopped again: see `unibody events`");
+        }
         if Instant::now() >= end {
             bail!(
                 "{}. The cluster keeps trying until `unibody vm stop {name}`",

@@ -20,6 +20,7 @@ use crate::backup::catalog::Catalog;
 use crate::backup::repository::{Backup, Repository};
 use crate::backup::store::{Occasion, store};
 use crate::backup::tracking;
+use crate::clones::returned;
 use crate::vm::kills::Kills;
 
 /// How long a standby may take to notice a backup, to do that after a failed round, and to apply it.
@@ -353,11 +354,11 @@ impl Job<'_> {
         }
         self.caller.check()?;
         let point = self.point()?;
+        let (status, followed) = (self.client.status()?, self.standby()?.volumes);
         let mut spec = self.mapped(VmSpec {
             name: name.into(),
-            ..VmSpec::parse_unplaced(&point.definition)?
+            ..returned(&VmSpec::parse_unplaced(&point.definition)?, status.format)
         })?;
-        let (status, followed) = (self.client.status()?, self.standby()?.volumes);
         if status.vms.iter().any(|vm| vm.name == name) {
             let here = spec_of(&self.client.vm(name)?.definition)?;
             self.caller.warn_if(addresses::bring_home(&mut spec, &here));
