@@ -256,6 +256,7 @@ mod tests {
             queue_size_max: QUEUE,
             read_only: false,
             name: "driver".into(),
+            serial: None,
             instance: 1,
         };
         let (send, modes) = mpsc::channel();

@@ -316,6 +316,7 @@ impl Node {
             queue_size_max: 256,
             read_only: false,
             name: "wire".into(),
+            serial: None,
             instance: 1,
         };
         let sessions = Arc::new(Sessions(Arc::clone(&self.plane)));

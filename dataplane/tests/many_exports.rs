@@ -31,6 +31,7 @@ fn export(dir: &Path, number: u32) -> Export {
         queue_size_max: 256,
         read_only: false,
         name: format!("v{number}"),
+        serial: None,
         instance: 1,
     };
     let path = dir.join(format!("{number}.sock"));

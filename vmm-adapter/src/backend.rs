@@ -154,6 +154,7 @@ mod tests {
             socket: dir.join("s"),
             queues: 1,
             bus: Default::default(),
+            serial: None,
             readonly,
         }
     }

@@ -4,8 +4,8 @@
 //! names, sizes and counts again. An unknown key is an error, never ignored. Errors name the line, so the text is checked as
 //! the user wrote it, never after it was generated again.
 //!
-//! A volume has no `serial`: with vhost-user the data plane answers the guest's GET_ID, not the VMM. Whether files exist,
-//! and whether a VMM has the devices, is checked on the machine that starts the VM.
+//! With vhost-user the data plane answers the guest's GET_ID, not the VMM, so a volume's `serial` needs a cluster. Whether files
+//! exist, and whether a VMM has the devices, is checked on the machine that starts the VM.
 //!
 //! A key that is added must not be written while it has its default value: nodes of earlier versions refuse unknown keys.
 
@@ -434,6 +434,7 @@ impl VmSpec {
                 );
             }
         }
+        volume::check_serials(&self.volumes)?;
         let cdroms = self.cdroms.iter().map(|name| ("cdroms", name));
         let variables = self.boot.variables.iter().map(|name| ("boot.variables", name));
         let tpm = self.boot.tpm.iter().map(|name| ("boot.tpm", name));
@@ -505,6 +506,10 @@ impl VmSpec {
             ("boot.variables", self.boot.variables.is_some()),
             ("boot.tpm", self.boot.tpm.is_some()),
             ("volumes.bus", self.sata_disks().next().is_some()),
+            (
+                "volumes.serial",
+                self.volumes.iter().any(|volume| volume.serial.is_some()),
+            ),
             ("generation_id", self.generation_id),
             ("publish", !self.publish.is_empty()),
             (

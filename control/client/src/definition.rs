@@ -166,6 +166,12 @@ impl Definition {
 
     /// Adds what a cluster with this control format records in a definition. `before` is the one that it replaces.
     pub fn complete(&mut self, before: Option<&VmSpec>, format: u32) {
+        for disk in &mut self.spec.volumes {
+            let had = before.and_then(|before| before.volumes.iter().find(|had| had.name == disk.name));
+            if let Some(serial) = disk.serial.clone().or_else(|| had?.serial.clone()) {
+                disk.set_serial(serial);
+            }
+        }
         let usual = before.map_or(format >= FORMAT_WITH_SAFE_DEFAULTS, |before| {
             before.stay_off == Some(true)
         });
@@ -305,7 +311,9 @@ impl Definition {
         let formats = [
             (
                 FORMAT_WITH_SAFE_DEFAULTS,
-                spec.cloud_init.iter().any(has_record) || spec.stay_off.is_some(),
+                spec.cloud_init.iter().any(has_record)
+                    || spec.stay_off.is_some()
+                    || spec.volumes.iter().any(|disk| disk.serial.is_some()),
             ),
             (FORMAT_WITH_ADDRESSES, spec.updates_network()),
             (

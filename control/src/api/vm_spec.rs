@@ -28,6 +28,10 @@ fn complete(state: &Control, needs: VmNeeds, json: String) -> Result<(VmNeeds, S
     let before = state.vms.get(&needs.name);
     let before = before.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
     definition.complete(before.as_ref().map(|before| &before.spec), state.format);
+    definition
+        .spec
+        .check()
+        .map_err(|error| bad_request(error.to_string()))?;
     definition.to_json().map_err(bad_request)
 }
 

@@ -157,7 +157,8 @@ pub(super) async fn rename_volume(
     if let Some(user) = state.vm_using(&name) {
         let before = &state.vms[user].spec.definition;
         let change = VmChange::RenameVolume(name.clone(), to.clone());
-        let (_, definition) = api.host.amend(before, &change).map_err(bad_request)?;
+        let (needs, definition) = api.host.amend(before, &change).map_err(bad_request)?;
+        check_format(state, needs.format)?;
         vm = Some((DefinitionDigest::of(before), definition));
     }
     let id = state.volume(&name)?.id;

@@ -36,6 +36,15 @@ pub struct VmNic {
     pub mtu: Option<u16>,
 }
 
+/// What a VM needs of the export of one of its volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VmDisk {
+    /// The guest may only read.
+    pub is_read_only: bool,
+    /// Its serial number, if that is not made of the volume's name.
+    pub serial: Option<String>,
+}
+
 /// The log of a VM's first serial port.
 #[derive(Clone, Debug)]
 pub struct VmConsole {
@@ -137,13 +146,13 @@ pub trait VmHost: Send + Sync {
         None
     }
 
-    /// Whether a definition lets the guest only read a volume. The call does not block.
-    fn defines_read_only(&self, _definition: &str, _volume: &str) -> bool {
-        false
+    /// How a definition gives the guest a volume. The call does not block.
+    fn defined_disk(&self, _definition: &str, _volume: &str) -> VmDisk {
+        VmDisk::default()
     }
 
-    /// Whether the process of a VM may only read a volume. `None` if the VM does not run with that volume.
-    fn runs_read_only(&self, _name: &str, _volume: &str) -> Option<bool> {
+    /// How the process of a VM has a volume. `None` if the VM does not run with that volume.
+    fn running_disk(&self, _name: &str, _volume: &str) -> Option<VmDisk> {
         None
     }
 

@@ -51,7 +51,8 @@ impl Guest {
             queues_max: 1,
             queue_size_max: 256,
             read_only,
-            name: "serial".into(),
+            name: "volume".into(),
+            serial: Some("serial".into()),
             instance: 1,
         };
         Ok(Guest {

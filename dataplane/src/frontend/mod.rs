@@ -74,22 +74,27 @@ pub struct DeviceConfig {
     pub queue_size_max: u16,
     /// Refuse everything that changes data.
     pub read_only: bool,
-    /// The operator's name for the device. The guest sees it as the serial number, shortened if necessary.
+    /// The operator's name for the device.
     pub name: String,
+    /// The serial number that GET_ID returns, if that is not [`serial_of`] the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
     /// Identifies the contents. If a front end resumes requests of another instance, its requests fail. The id is
     /// stored with durable contents, and regenerated whenever the contents do not survive the process.
     pub instance: u128,
 }
 
-/// The serial number that GET_ID returns: the name itself if it fits. A longer name is truncated and gets a checksum of
+/// The usual serial number of a device: its name itself if it fits. A longer name is truncated and gets a checksum of
 /// the full name, because many names share a prefix.
-fn serial(name: &str) -> Vec<u8> {
-    let name = name.as_bytes();
+pub fn serial_of(name: &str) -> String {
     if name.len() <= SERIAL_BYTES {
-        return name.to_vec();
+        return name.to_owned();
     }
-    let sum = format!("-{:08x}", crate::checksum::crc32c(name));
-    [&name[..SERIAL_BYTES - sum.len()], sum.as_bytes()].concat()
+    let sum = format!("-{:08x}", crate::checksum::crc32c(name.as_bytes()));
+    format!(
+        "{}{sum}",
+        &name[..name.floor_char_boundary(SERIAL_BYTES - sum.len())]
+    )
 }
 
 macro_rules! counters {
@@ -201,7 +206,7 @@ impl Shared {
             negotiated: Mutex::default(),
             counters: Counters::default(),
             traffic: Traffic::default(),
-            serial: serial(&config.name),
+            serial: (config.serial.clone().unwrap_or_else(|| serial_of(&config.name))).into_bytes(),
             config,
         }
     }

@@ -146,7 +146,7 @@ fn long_indirect_tables_of_old_windows_drivers_are_accepted() {
 
 #[test]
 fn names_with_a_common_prefix_get_distinct_serial_numbers() {
-    let serial = |name: &str| String::from_utf8(crate::frontend::serial(name)).unwrap();
+    let serial = crate::frontend::serial_of;
     assert_eq!(serial("twenty-characters-ok"), "twenty-characters-ok");
     let long = ["1", "2"].map(|n| serial(&format!("customer-database-replica-{n}")));
     assert!(

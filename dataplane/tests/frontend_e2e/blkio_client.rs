@@ -17,6 +17,7 @@ pub(crate) fn config(bytes: u64) -> DeviceConfig {
         queue_size_max: 256,
         read_only: false,
         name: "unibody-test".into(),
+        serial: None,
         instance: 7,
     }
 }

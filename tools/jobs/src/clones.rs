@@ -186,6 +186,9 @@ pub(crate) fn renamed(original: &VmSpec, name: &str, purpose: Purpose, format: u
         ..original.clone()
     };
     spec.become_other(|volume| volume_name(&original.name, volume, name));
+    if format < FORMAT_WITH_SAFE_DEFAULTS {
+        spec.volumes.iter_mut().for_each(|disk| disk.serial = None);
+    }
     if let Some(volume) = spec.volume_names().find(|volume| volume.len() > NAME_BYTES_MAX) {
         bail!(
             "the volume {volume} would have a name of more than {NAME_BYTES_MAX} bytes: choose a shorter name than {name}"

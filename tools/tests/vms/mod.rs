@@ -8,6 +8,7 @@ mod common;
 mod confinement;
 mod create;
 mod crowding;
+mod disks;
 mod files;
 mod full;
 mod first_boot;

@@ -72,6 +72,7 @@ mod tests {
             socket: socket.clone(),
             queues: 1,
             bus: Default::default(),
+            serial: None,
             readonly: false,
         }];
         let is_lost = || volumes(&dir, &volume, |name| format!("vol-{name}")) == ["v"];

@@ -343,8 +343,7 @@ pub(crate) fn arguments(
                 "drive",
                 format!("if=none,id={id},discard=unmap,werror=report,{nbd}"),
             );
-            // The serial number has 20 bytes, and the names of a VM's disks differ at their ends.
-            let serial = &volume.name[volume.name.len().saturating_sub(20)..];
+            let serial = volume.serial();
             option(
                 "device",
                 format!(

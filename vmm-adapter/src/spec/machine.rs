@@ -254,7 +254,8 @@ impl VmSpec {
         self.machine.slots = if is_usual { Vec::new() } else { layout.slots };
     }
 
-    /// Makes this copy of a specification that of another machine, whose volumes have the names that `rename` gives.
+    /// Makes this copy of a specification that of another machine, whose volumes have the names that `rename` gives. Its
+    /// disks keep their serial numbers.
     pub fn become_other(&mut self, rename: impl Fn(&str) -> String) {
         self.machine.uuid = None;
         for slot in &mut self.machine.slots {
@@ -269,9 +270,12 @@ impl VmSpec {
                 *entry = format!("disk:{}", rename(name));
             }
         }
-        let disks = self.volumes.iter_mut().map(|volume| &mut volume.name);
-        for name in disks
-            .chain(&mut self.cdroms)
+        for disk in &mut self.volumes {
+            let serial = disk.serial();
+            disk.name = rename(&disk.name);
+            disk.set_serial(serial);
+        }
+        for name in (self.cdroms.iter_mut())
             .chain(&mut self.boot.variables)
             .chain(&mut self.boot.tpm)
         {

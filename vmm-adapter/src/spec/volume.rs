@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use unibody_dataplane::frontend::{SERIAL_BYTES, serial_of};
 
 use super::{QUEUES_MAX, SpecError, check_name, check_socket, invalid};
 
@@ -35,6 +36,10 @@ pub struct VolumeSpec {
     /// How the guest reaches the disk.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub bus: Bus,
+    /// The serial number by which the guest finds the disk, if that is not made of the volume's name. A cluster writes it when
+    /// the volume gets another name, and keeps it if a new definition leaves it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
 }
 
 /// The controller of a disk.
@@ -57,7 +62,26 @@ impl VolumeSpec {
             queues: 1,
             readonly: false,
             bus: Bus::Virtio,
+            serial: None,
         }
+    }
+
+    fn usual_serial(&self) -> String {
+        match self.bus {
+            Bus::Virtio => serial_of(&self.name),
+            // The names of a VM's disks differ at their ends.
+            Bus::Sata => self.name[self.name.len().saturating_sub(SERIAL_BYTES)..].to_owned(),
+        }
+    }
+
+    /// The serial number that the guest sees.
+    pub fn serial(&self) -> String {
+        self.serial.clone().unwrap_or_else(|| self.usual_serial())
+    }
+
+    /// Sets the serial number. The key stays unset for the usual one.
+    pub fn set_serial(&mut self, serial: String) {
+        self.serial = (serial != self.usual_serial()).then_some(serial);
     }
 
     /// Checks every value of one volume.
@@ -75,6 +99,13 @@ impl VolumeSpec {
             return Err(invalid("volumes.socket", problem));
         }
         check_socket("volumes.socket", &self.socket)?;
+        let is_plain = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
+        if let Some(serial) = &self.serial
+            && !((1..=SERIAL_BYTES).contains(&serial.len()) && serial.bytes().all(is_plain))
+        {
+            let problem = format!("{serial:?} is not valid; use 1 to {SERIAL_BYTES} of a-z A-Z 0-9 - _ .");
+            return Err(invalid("volumes.serial", problem));
+        }
         if self.readonly && self.bus == Bus::Sata {
             return Err(invalid(
                 "volumes.bus",
@@ -89,4 +120,27 @@ impl VolumeSpec {
         }
         Ok(())
     }
+}
+
+/// Refuses a serial number that two disks have. Stored definitions without the key stay valid.
+pub(super) fn check_serials(volumes: &[VolumeSpec]) -> Result<(), SpecError> {
+    for (number, volume) in volumes
+        .iter()
+        .enumerate()
+        .filter(|(_, volume)| volume.serial.is_some())
+    {
+        let (name, serial) = (&volume.name, volume.serial());
+        if let Some(other) = volumes
+            .iter()
+            .find(|other| other.name != *name && other.serial() == serial)
+        {
+            let problem = format!(
+                "the guest knows volume {name} by the serial number {serial}, and could mistake volume {0} for it; rename {0}, or \
+                 give one of them another `serial`",
+                other.name
+            );
+            return Err(invalid("volumes.serial", problem).at_index(number));
+        }
+    }
+    Ok(())
 }

@@ -15,6 +15,7 @@ use crate::agent::context::Context;
 use crate::agent::disks::Served;
 use crate::agent::input::Input;
 use crate::error::NodeError;
+use crate::vm_host::VmDisk;
 
 /// Cuts end by themselves after this time without a renewal, as when there is no leader to end a drill.
 const CUT_LASTS: Duration = Duration::from_secs(60);
@@ -54,12 +55,14 @@ pub(super) enum Renewal {
     PendingAfterRefusal,
 }
 
-/// Whether a volume refuses writes. That is a property of the volume, or of the VM that uses it on this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Whether a volume refuses writes. That is a property of the volume, or of the VM that uses it on this node, as its serial number is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Access {
     /// What the export does.
     pub(super) is_read_only: bool,
-    /// The VM's next process needs the opposite, so it must not use the export.
+    /// The serial number of the export, if a VM gives it one.
+    pub(super) serial: Option<String>,
+    /// The VM's next process needs another access or serial number, so it must not use the export.
     pub(super) is_outdated: bool,
 }
 
@@ -125,14 +128,20 @@ impl Attachment {
             .and_then(|name| state.vms.get_key_value(name));
         let user = user.filter(|(_, vm)| vm.node == Some(context.me) && !is_read_only);
         let user = user.zip(context.host.as_ref());
-        let wanted = user.map_or(is_read_only, |((_, vm), host)| {
-            host.defines_read_only(&vm.spec.definition, &self.name)
+        let plain = VmDisk {
+            is_read_only,
+            serial: None,
+        };
+        let wanted = user.map_or(plain, |((_, vm), host)| {
+            host.defined_disk(&vm.spec.definition, &self.name)
         });
-        let running = || user.and_then(|((vm, _), host)| host.runs_read_only(vm, &self.name));
+        let running = || user.and_then(|((vm, _), host)| host.running_disk(vm, &self.name));
         if self.export.is_none() {
-            self.access.is_read_only = running().unwrap_or(wanted);
+            let disk = running().unwrap_or_else(|| wanted.clone());
+            (self.access.is_read_only, self.access.serial) = (disk.is_read_only, disk.serial);
         }
-        self.access.is_outdated = self.access.is_read_only != wanted;
+        self.access.is_outdated =
+            self.access.is_read_only != wanted.is_read_only || self.access.serial != wanted.serial;
         !self.access.is_outdated || self.export.as_ref().is_none_or(Export::connected) || running().is_some()
     }
 
@@ -209,6 +218,7 @@ impl Attachment {
             queue_size_max: exports::QUEUE_SIZE,
             read_only: self.access.is_read_only,
             name: self.name.clone(),
+            serial: self.access.serial.clone(),
             instance: self.instance.unwrap_or(record.instance),
         };
         let sessions = Arc::new(Sessions {

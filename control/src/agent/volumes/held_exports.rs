@@ -41,6 +41,7 @@ impl HeldExport {
         if !is_same || config.read_only != attachment.access.is_read_only {
             return false;
         }
+        attachment.access.serial = config.serial;
         self.sessions.volume.get_or_init(|| attachment.index);
         if config.capacity_bytes != record.size {
             self.export.resize(record.size);

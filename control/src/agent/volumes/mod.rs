@@ -69,7 +69,7 @@ pub(crate) struct Volumes {
     changed: BTreeSet<String>,
     /// Volumes whose next step depends on time or on a guest's connection. They are compared at every tick.
     polled: BTreeSet<String>,
-    /// Volumes that are read-only for a VM. They are compared whenever a VM changes, since it may have given one up.
+    /// Volumes that a VM makes read-only, or gives a serial number. They are compared whenever a VM changes, since it may have given one up.
     restricted: BTreeSet<String>,
     /// Volumes that the state refuses to give another owner, and why.
     refused: BTreeMap<String, String>,
@@ -395,7 +395,7 @@ impl Volumes {
         if attachment.access.is_outdated {
             self.polled.insert(attachment.name.clone());
         }
-        if attachment.access.is_read_only != record.read_only {
+        if attachment.access.is_read_only != record.read_only || attachment.access.serial.is_some() {
             self.restricted.insert(attachment.name.clone());
         }
         if record.size > attachment.size {

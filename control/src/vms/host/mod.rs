@@ -40,7 +40,7 @@ use unibody_vmm_adapter::{
 };
 pub use worker::needs_bios;
 
-use crate::vm_host::{NodeVolumes, Quiesced, VmConsole, VmHost, VmMover, VmNic, not_served};
+use crate::vm_host::{NodeVolumes, Quiesced, VmConsole, VmDisk, VmHost, VmMover, VmNic, not_served};
 
 /// How long the stop of a VM waits until its UEFI variables and TPM are saved, and the pause between two checks.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -275,9 +275,13 @@ pub fn process(vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError>
     Ok(serde_json::json!({ "vmm": vmm.name(), "features": features, "status": status }))
 }
 
-/// Whether a disk of a VM is read-only, if the VM has it.
-fn is_read_only(spec: &VmSpec, volume: &str) -> Option<bool> {
-    Some(spec.volumes.iter().find(|disk| disk.name == volume)?.readonly)
+/// How a VM has a volume, if that is one of its disks.
+fn disk_of(spec: &VmSpec, volume: &str) -> Option<VmDisk> {
+    let disk = spec.volumes.iter().find(|disk| disk.name == volume)?;
+    Some(VmDisk {
+        is_read_only: disk.readonly,
+        serial: disk.serial.clone(),
+    })
 }
 
 fn socket_of(volumes: &[(String, PathBuf)], volume: &String) -> anyhow::Result<PathBuf> {
@@ -423,16 +427,18 @@ impl VmHost for Host {
         Some(checked.err()?.to_string())
     }
 
-    fn defines_read_only(&self, definition: &str, volume: &str) -> bool {
-        // Most definitions do not have the key, and need not be parsed.
-        definition.contains("\"readonly\"")
-            && Definition::parse(definition)
-                .is_ok_and(|definition| is_read_only(&definition.spec, volume) == Some(true))
+    fn defined_disk(&self, definition: &str, volume: &str) -> VmDisk {
+        // Most definitions have neither key, and need not be parsed.
+        let has_key = definition.contains("\"readonly\"") || definition.contains("\"serial\"");
+        let parsed = has_key.then(|| Definition::parse(definition).ok()).flatten();
+        parsed
+            .and_then(|parsed| disk_of(&parsed.spec, volume))
+            .unwrap_or_default()
     }
 
-    fn runs_read_only(&self, name: &str, volume: &str) -> Option<bool> {
+    fn running_disk(&self, name: &str, volume: &str) -> Option<VmDisk> {
         self.pid(name)?;
-        is_read_only(&self.spec(name).ok()?, volume)
+        disk_of(&self.spec(name).ok()?, volume)
     }
 
     fn connect(&self, volumes: Box<dyn NodeVolumes>) {

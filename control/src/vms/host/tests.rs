@@ -228,6 +228,31 @@ fn a_vm_is_not_renamed_away_from_its_uefi_variables() {
 }
 
 #[test]
+fn a_disk_keeps_its_serial_number_and_no_other_gets_it() {
+    let (_, first) = host().check(TEXT).unwrap();
+    let rename = |json: &str, old: &str, new: &str| {
+        let change = VmChange::RenameVolume(old.into(), new.into());
+        host().amend(json, &change).unwrap().1
+    };
+    let renamed = rename(&first, "root", "old");
+    assert_eq!(host().defined_disk(&renamed, "old").serial.unwrap(), "root");
+    assert_eq!(rename(&renamed, "old", "root"), first);
+
+    let volume = unibody_client::vm_control::VmVolume {
+        volume: "root".into(),
+        readonly: false,
+        queues: None,
+    };
+    let refused = host().amend(&renamed, &VmChange::AddVolume(volume)).unwrap_err();
+    assert!(refused.contains("could mistake volume root"), "{refused}");
+
+    let (_, file) = host().check(&TEXT.replace("root", "old")).unwrap();
+    let [mut file, before] = [file, renamed].map(|json| Definition::parse(&json).unwrap());
+    file.complete(Some(&before.spec), unibody_state::FORMAT);
+    assert_eq!(file.spec.volumes[0].serial(), "root", "a file without the key");
+}
+
+#[test]
 fn a_volume_that_is_added_has_as_many_queues_as_the_others() {
     let queues_of = |text: &str, asked| {
         let (_, definition) = host().check(text).unwrap();
