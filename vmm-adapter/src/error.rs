@@ -56,6 +56,15 @@ pub enum VmmError {
         /// What is wrong and what to do.
         problem: String,
     },
+    /// A guest was asked to release a volume, and still has it.
+    #[error(
+        "the guest has not released volume {volume} yet. The request can not be taken back, so the guest may lose the volume at any \
+         time: unmount it there"
+    )]
+    NotReleased {
+        /// Name of the volume.
+        volume: String,
+    },
     /// A start was requested for a VM that is running.
     #[error("VM {name} is already running under {kind} (pid {pid}); stop it first")]
     AlreadyRunning {

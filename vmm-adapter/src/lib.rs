@@ -36,6 +36,7 @@ mod runtime;
 pub mod spec;
 mod timeout;
 mod tpm;
+mod unplug;
 mod user_data;
 
 use std::os::unix::net::UnixStream;
@@ -281,6 +282,14 @@ pub trait Vmm: Send + Sync {
     /// The VM does not run under this VMM or has no such volume, or the guest does not release the volume within `timeout`.
     fn remove_volume(&self, _name: &str, _volume: &str, _timeout: Timeout<'_>) -> Result<(), VmmError> {
         Err(self.profile().unsupported(NO_HOT_PLUG))
+    }
+
+    /// Whether the guest still has a volume that it was asked to release. If not, [`Vmm::remove_volume`] completes the removal.
+    ///
+    /// # Errors
+    /// The VM does not run under this VMM, or the VMM does not answer.
+    fn holds_volume(&self, _name: &str, _volume: &str) -> Result<bool, VmmError> {
+        Ok(true)
     }
 }
 

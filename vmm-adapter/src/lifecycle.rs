@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::jail::{Jail, Needs};
-use crate::process::{POLL, Process, spawn_detached};
+use crate::process::{Process, spawn_detached};
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::{VmSpec, VolumeSpec};
 use crate::{Accel, Phase, Profile, Stopped, Timeout, VmStatus, VmmError, VmmName, backend, logs};
@@ -262,29 +262,6 @@ pub(crate) fn without_volume(spec: VmSpec, name: &str, volume: &str) -> Result<V
     // Without the volume that it boots there would be no specification that can be read again.
     spec.check()?;
     Ok(spec)
-}
-
-/// Waits until the guest has released a volume that is being removed. `holds` says whether the guest still has it.
-pub(crate) fn wait_for_release(
-    volume: &str,
-    timeout: Timeout<'_>,
-    holds: impl Fn() -> Result<bool, VmmError>,
-) -> Result<(), VmmError> {
-    let deadline = timeout.deadline();
-    while holds()? {
-        if timeout.is_cancelled() {
-            return Err(VmmError::Cancelled);
-        }
-        if Instant::now() >= deadline {
-            let problem = format!(
-                "the guest did not release it within {} s; unmount it there and try again",
-                timeout.seconds()
-            );
-            return Err(VmmError::volume(volume, problem));
-        }
-        std::thread::sleep(POLL);
-    }
-    Ok(())
 }
 
 /// The status of the VM. If its VMM runs, `phase` asks the VMM.

@@ -59,6 +59,9 @@ pub fn offer(root: &RuntimeRoot, name: &str, frozen: &mut Option<Frozen>) -> Res
 pub fn check_runs(root: &RuntimeRoot, name: &str) -> Result<(), VmmError> {
     let vmm = running(root, name)?;
     mover(&*vmm)?.check_source(&root.spec(name)?)?;
+    if let Some(volume) = root.leaving(name).pop() {
+        return Err(unmovable(VmmError::NotReleased { volume }));
+    }
     match vmm.status(name)?.phase {
         Phase::Running => Ok(()),
         Phase::Paused => Err(unmovable(format!(

@@ -26,6 +26,7 @@
 //! <root>/<name>/vmm.conf    what the translator of the VMM has written for it
 //! <root>/<name>/killed      the last process of the VM that was killed
 //! <root>/<name>/asked       the last process of the VM whose guest was asked to shut down
+//! <root>/<name>/leaving     the volumes that the guest was asked to release
 //! ```
 //!
 //! Invariants:
@@ -585,6 +586,7 @@ impl VmDir {
             self.agent_socket(),
             self.media(),
             self.path.join("asked"),
+            self.path.join("leaving"),
             self.configuration(),
         ];
         let all = fs::read_dir(&self.path)

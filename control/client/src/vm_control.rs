@@ -116,7 +116,8 @@ pub enum VmAct {
     /// Add a volume that is served on the VM's node. Does nothing if the process already has the volume, or if the VM
     /// does not run; then the VM gets the volume at its next start.
     AddVolume(VmVolume),
-    /// Remove a volume. Does nothing if the VM does not run or does not have the volume.
+    /// Remove a volume. Does nothing if the VM does not run or does not have the volume. The answer is `true` if the guest was
+    /// asked, and has not released it yet.
     RemoveVolume {
         /// The volume.
         volume: String,

@@ -128,13 +128,14 @@ async fn process(api: &Api, name: &str) -> Result<Value, Failure> {
 }
 
 /// Applies the addition or removal of a volume to the process of a VM. If the VM is moved in the meantime, the change
-/// is repeated on its new node. A VM that does not run gets the change at its next start.
-async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Failure> {
+/// is repeated on its new node. A VM that does not run gets the change at its next start. Returns false if the guest has not
+/// released a volume yet.
+async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<bool, Failure> {
     for _ in 0..MOVES_MAX {
         let (view, _) = api.view().await;
         let vm = view.state.vm(name)?;
         let Some(node) = vm.node else {
-            return Ok(());
+            return Ok(true);
         };
         if let Some(volume) = what.new_volume() {
             attach(api, volume, Some(&node.to_string())).await?;
@@ -152,10 +153,10 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<(), Fai
                 _ => break,
             }
         }
-        applied.map_err(conflict)?;
+        let is_done = applied.map_err(conflict)? != true;
         let (view, _) = api.view().await;
         if view.state.vm(name)?.epoch == epoch {
-            return Ok(());
+            return Ok(is_done);
         }
     }
     Err(conflict(format!(
@@ -391,7 +392,7 @@ async fn add_to_vm(api: Api, name: String, volume: VmVolume) -> Done {
     let volume = volume.volume;
     // The node may have added the volume although its answer got lost.
     match process(&api, &name).await {
-        Ok(process) if has_volume(&process, &volume) => Ok(StatusCode::NO_CONTENT),
+        Ok(process) if lists(&process["volumes"], &volume) => Ok(StatusCode::NO_CONTENT),
         Ok(_) => {
             // The definition must not keep a volume that the VM cannot use, or the VM would not start again. The node
             // may still be adding the volume, so it is removed from the process too.
@@ -404,7 +405,7 @@ async fn add_to_vm(api: Api, name: String, volume: VmVolume) -> Done {
                 apply_to_process(&api, &name, &remove).await
             };
             match undo.await {
-                Ok(()) => Err(failure),
+                Ok(_) => Err(failure),
                 Err(why) => Err(failure.with_consequence(&format!(
                     "the change could not be undone ({}): remove volume {volume} from VM {name} again",
                     why.1
@@ -490,15 +491,20 @@ pub(super) async fn eject(api: &Api, name: &str, volume: &str) -> Result<(), Fai
         },
     )
     .await
+    .map(drop)
 }
 
-/// Whether the process of a VM has a volume.
-fn has_volume(process: &Value, volume: &str) -> bool {
-    let mut volumes = process["volumes"].as_array().into_iter().flatten();
-    volumes.any(|attached| attached == volume)
+/// Whether a list in the status of a process has a volume.
+fn lists(volumes: &Value, volume: &str) -> bool {
+    volumes
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(|listed| listed == volume)
 }
 
-/// Removes a volume from a VM. If the VM runs, its guest has to release the volume first.
+/// Removes a volume from a VM. If its guest has not released the volume after `seconds`, the request fails, but the removal
+/// goes on: no VMM can take it back.
 #[utoipa::path(post, path = "/v1/vms/{name}/volumes/remove", params(("name" = String, Path)), request_body = VolumeOff, responses((status = 204)))]
 pub(super) async fn remove_volume(
     State(api): State<Api>,
@@ -508,22 +514,27 @@ pub(super) async fn remove_volume(
     let seconds = check_seconds(seconds)?;
     let (view, _) = api.view().await;
     let spec = &view.state.vm(&name)?.spec;
-    if !spec.volumes.contains(&volume) {
-        let why = format!("VM {name} has no volume {volume}: see `unibody vm status {name}`");
-        return Err(Failure(StatusCode::NOT_FOUND, why.into()));
-    }
-    // The process must not lose a volume that the definition needs.
-    let change = VmChange::RemoveVolume(volume.clone());
-    let (needs, definition) = api.host.amend(&spec.definition, &change).map_err(conflict)?;
-    check_protection(&api, &view.state, (&needs, &definition), false)?;
     let remove = VmAct::RemoveVolume {
         volume: volume.clone(),
         seconds,
     };
-    // The definition keeps the volume until the guest has released it.
-    apply_to_process(&api, &name, &remove).await?;
-    amend(&api, &name, &change).await?;
+    let mut may_be_released = true;
+    if spec.volumes.contains(&volume) {
+        // The process must not lose a volume that the definition needs.
+        let change = VmChange::RemoveVolume(volume.clone());
+        let (needs, definition) = api.host.amend(&spec.definition, &change).map_err(conflict)?;
+        check_protection(&api, &view.state, (&needs, &definition), false)?;
+        // The definition keeps the volume if the guest cannot be asked.
+        may_be_released = apply_to_process(&api, &name, &remove).await?;
+        amend(&api, &name, &change).await?;
+    } else if !lists(&process(&api, &name).await?["leaving"], &volume) {
+        let why = format!("VM {name} has no volume {volume}: see `unibody vm status {name}`");
+        return Err(Failure(StatusCode::NOT_FOUND, why.into()));
+    }
     // The VM may have been started in between and still have the volume, so the removal is repeated.
-    apply_to_process(&api, &name, &remove).await?;
-    Ok(StatusCode::NO_CONTENT)
+    match may_be_released && apply_to_process(&api, &name, &remove).await? {
+        true => Ok(StatusCode::NO_CONTENT),
+        false => Err(conflict(VmmError::NotReleased { volume }.to_string())
+            .with_consequence(&format!("the definition of VM {name} no longer has it"))),
+    }
 }

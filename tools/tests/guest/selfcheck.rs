@@ -249,7 +249,7 @@ fn check_operations(kind: VmmKind) -> Result<()> {
         .remove_volume("tiny", "more", Duration::from_secs(2).into())
         .err()
         .context("this guest should never release a volume")?;
-    ensure!(kept.to_string().contains("did not release"), "{kept}");
+    ensure!(kept.to_string().contains("has not released"), "{kept}");
     ensure!(bench.tiny.root.spec("tiny")?.volumes.len() == 2);
 
     ensure!(process.is_alive());

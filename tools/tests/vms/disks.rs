@@ -6,7 +6,7 @@ use unibody_harness::guest::small_boot_files;
 use unibody_harness::{skip, wait_within, words};
 use unibody_vmm_adapter::VmmKind;
 
-use super::common::{Cluster, can_run};
+use super::common::{Cluster, can_run, vm};
 use crate::guest::cache;
 
 /// Prints the serial number and the size in sectors of each disk.
@@ -16,9 +16,9 @@ done"#;
 
 /// A node with the volumes `a`, `b` and `c`, and the stopped VM `web`, which has the first two.
 fn start() -> Option<Cluster> {
-    let (kernel, initramfs) =
-        can_run(VmmKind::Qemu).then(|| small_boot_files(&cache()).map_err(skip).ok())??;
-    let cluster = Cluster::start(1, "512M");
+    let cluster = can_run(VmmKind::Qemu).then(|| Cluster::start(1, "512M"))?;
+    let files = small_boot_files(&cache(), cluster.str("").as_ref());
+    let (kernel, initramfs) = files.map_err(|error| skip(format!("{error:#}"))).ok()?;
     for (name, mib) in [("a", 4), ("b", 8), ("c", 12)] {
         cluster.run(
             1,
@@ -60,4 +60,34 @@ fn serial_numbers_stay_with_the_data_in_renames_clones_and_restarts_of_the_node(
     cluster.kill(1);
     cluster.restart(1);
     sees(&cluster, "twin", "a=8192 b=16384 c=24576");
+}
+
+#[test]
+fn a_removal_that_the_guest_follows_late_is_known_and_completed() {
+    let Some(cluster) = start() else { return };
+    let run = |line| cluster.run(1, &words(line));
+    run("vm start web");
+    sees(&cluster, "web", "a=8192 b=16384");
+    run("vm pause web");
+    for _ in 0..2 {
+        cluster.refuses(
+            1,
+            &words("vm remove-volume web b --timeout 0"),
+            "can not be taken back",
+        );
+    }
+    let status = cluster.wait(1, "the status says so", |status| {
+        vm(status, "web")["error"].is_string()
+    });
+    assert_eq!(vm(&status, "web")["volumes"], serde_json::json!(["a"]));
+
+    run("vm resume web");
+    run("vm add-volume web c");
+    sees(&cluster, "web", "a=8192 c=24576");
+    cluster.wait(1, "the removal is complete", |status| {
+        vm(status, "web")["error"].is_null()
+    });
+    run("vm add-volume web b");
+    sees(&cluster, "web", "a=8192 b=16384 c=24576");
+    run("vm remove-volume web b");
 }

@@ -7,13 +7,13 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
 use cloud_hypervisor_client::apis::{DefaultApi, Error as ApiError};
-use cloud_hypervisor_client::models::{VmInfo, VmRemoveDevice, VmState};
+use cloud_hypervisor_client::models::{VmRemoveDevice, VmState};
 use cloud_hypervisor_client::{SocketBasedApiClient, socket_based_api_client};
 
 use super::KIND;
 use super::config::device_id;
 use crate::runtime::VmDir;
-use crate::{Phase, Timeout, VmmError, lifecycle};
+use crate::{Phase, Timeout, VmmError, unplug};
 
 /// Time for the VMM to answer one request. To boot, it has to map the guest's memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,28 +124,27 @@ impl<'a> Api<'a> {
         }
     }
 
+    pub(super) fn holds_device(&self, volume: &str) -> Result<bool, VmmError> {
+        let tree = self.call("vm.info", |client| client.vm_info_get())?.device_tree;
+        Ok(tree.is_some_and(|tree| tree.contains_key(&device_id(volume))))
+    }
+
     pub(super) fn remove_device(&self, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
         let id = device_id(volume);
-        let info = || self.call("vm.info", |client| client.vm_info_get());
-        let holds = |info: &VmInfo| {
-            info.device_tree
-                .as_ref()
-                .is_some_and(|tree| tree.contains_key(&id))
-        };
         // A removal takes the device out of the VMM's configuration at once, and out of its device tree when the guest has
         // released it. In between, the VMM refuses a second removal.
-        let before = info()?;
+        let before = self.call("vm.info", |client| client.vm_info_get())?;
         let configured = before
             .config
             .disks
             .iter()
             .flatten()
             .any(|disk| disk.id.as_ref() == Some(&id));
-        if configured || !holds(&before) {
+        if configured {
             let device = VmRemoveDevice { id: Some(id.clone()) };
             self.call("vm.remove-device", |client| client.vm_remove_device_put(device))?;
         }
-        lifecycle::wait_for_release(volume, timeout, || Ok(holds(&info()?)))
+        unplug::wait_for_release(self.dir, volume, timeout, || self.holds_device(volume))
     }
 }
 
@@ -233,7 +232,7 @@ mod tests {
         let remove = || Api::new(&dir).unwrap().remove_device("v", Duration::ZERO.into());
         for _ in 0..2 {
             let error = remove().unwrap_err();
-            assert!(matches!(error, VmmError::Volume { .. }), "{error}");
+            assert!(matches!(error, VmmError::NotReleased { .. }), "{error}");
         }
         vmm.lock().unwrap().polls_left = 1;
         remove().unwrap();

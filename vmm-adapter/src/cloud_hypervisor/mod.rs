@@ -31,7 +31,7 @@ use crate::process::Process;
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::{
     Accel, Feature, Mover, Phase, Probe, Profile, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError,
-    VmmKind, VmmName, VolumeSpec, backend,
+    VmmKind, VmmName, VolumeSpec, backend, unplug,
 };
 
 const KIND: VmmName = VmmKind::CloudHypervisor.name();
@@ -273,9 +273,12 @@ impl Vmm for CloudHypervisor {
         self.with(name, |api| {
             let spec = lifecycle::without_volume(self.root.spec(name)?, name, volume)?;
             api.remove_device(volume, timeout)?;
-            sockets::revoke(api.dir, volume)?;
-            api.dir.write_spec(&spec)
+            unplug::complete(api.dir, volume, &spec)
         })
+    }
+
+    fn holds_volume(&self, name: &str, volume: &str) -> Result<bool, VmmError> {
+        self.with(name, |api| api.holds_device(volume))
     }
 }
 

@@ -38,7 +38,7 @@ use crate::runtime::{RuntimeRoot, VmDir};
 use crate::spec::Accelerator;
 use crate::{
     Accel, Mover, Phase, Probe, Profile, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError, VmmKind,
-    VmmName, VolumeSpec, backend,
+    VmmName, VolumeSpec, backend, unplug,
 };
 use arguments::{
     Hardware, SPARE_PORTS, arguments, chardev_id, device_id, extra_memory, last_port, parse_version,
@@ -243,8 +243,13 @@ impl Vmm for Qemu {
         }
         let spec = lifecycle::without_volume(spec, name, volume)?;
         remove_volume(&dir, volume, timeout)?;
-        sockets::revoke(&dir, volume)?;
-        dir.write_spec(&spec)
+        unplug::complete(&dir, volume, &spec)
+    }
+
+    fn holds_volume(&self, name: &str, volume: &str) -> Result<bool, VmmError> {
+        self.with(name, |monitor| {
+            Ok(monitor.devices()?.contains(&device_id(volume)))
+        })
     }
 }
 
@@ -438,14 +443,25 @@ fn press_while_waking(dir: &VmDir, timeout: Timeout<'_>) -> Result<(), VmmError>
 /// Removes a volume from a running VM as soon as the guest releases it.
 fn remove_volume(dir: &VmDir, volume: &str, timeout: Timeout<'_>) -> Result<(), VmmError> {
     let id = device_id(volume);
-    Monitor::connect(dir)?.execute("device_del", json!({ "id": id }))?;
-    let deadline = timeout.deadline();
-    lifecycle::wait_for_release(volume, timeout, || {
-        Ok(Monitor::connect(dir)?.devices()?.contains(&id))
-    })?;
+    let holds = || Ok(Monitor::connect(dir)?.devices()?.contains(&id));
+    let asked = Monitor::connect(dir)?.execute("device_del", json!({ "id": id }));
+    match asked {
+        // QEMU refuses a second request for some seconds, and any for a device that is gone.
+        Err(VmmError::Refused { .. }) if dir.leaving().iter().any(|name| name == volume) || !holds()? => {}
+        other => other?,
+    }
+    unplug::wait_for_release(dir, volume, timeout, holds)?;
     // QEMU frees the character device a moment after the device has disappeared.
-    let id = chardev_id(volume);
+    let (id, deadline) = (chardev_id(volume), Instant::now() + CONNECT_TIMEOUT);
     loop {
+        // An earlier attempt may have come this far.
+        if Monitor::connect(dir)?
+            .chardevs()?
+            .iter()
+            .all(|chardev| chardev.label != id)
+        {
+            return Ok(());
+        }
         let removed = Monitor::connect(dir)?.execute("chardev-remove", json!({ "id": id }));
         match removed {
             Err(VmmError::Refused { .. }) if Instant::now() < deadline => std::thread::sleep(POLL),

@@ -49,8 +49,12 @@ impl Host {
                 if is_starting {
                     process["status"]["phase"] = serde_json::json!(Phase::Starting);
                 }
+                let leaving = self.root.leaving(name);
                 let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
-                process["volumes"] = volumes.collect();
+                process["volumes"] = volumes.filter(|volume| !leaving.contains(volume)).collect();
+                if !leaving.is_empty() {
+                    process["leaving"] = leaving.into();
+                }
                 process["cdroms"] = self.spec(name)?.cdroms.into();
                 let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
                 let lacks = lacks_under(&*vmm, &self.spec(name)?);
@@ -95,6 +99,10 @@ impl Host {
             }
             VmAct::Resume => vmm.resume(name).map(|()| self.set_paused(name, false)),
             VmAct::AddVolume(volume) => {
+                if self.root.leaving(name).contains(&volume.volume) {
+                    let removed = vmm.remove_volume(name, &volume.volume, patience);
+                    removed.map_err(|error| chain(&error))?;
+                }
                 let spec = self.spec(name)?;
                 if spec.volumes.iter().any(|has| has.name == volume.volume) {
                     // The VM was started with this volume.
@@ -112,8 +120,12 @@ impl Host {
             VmAct::RemoveVolume { volume, .. } => {
                 // The VM may have been started without this volume.
                 if self.spec(name)?.volume_names().any(|has| has == volume) {
-                    vmm.remove_volume(name, volume, patience)
-                        .map_err(|error| chain(&error))?;
+                    let removed = vmm.remove_volume(name, volume, patience);
+                    self.disturb(name);
+                    match removed {
+                        Err(VmmError::NotReleased { .. }) => return Ok(true.into()),
+                        other => other.map_err(|error| chain(&error))?,
+                    }
                 }
                 self.services
                     .eject(name, volume)

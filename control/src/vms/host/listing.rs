@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use unibody_client::definition::Definition;
 use unibody_client::text::chain;
 use unibody_client::vm_control::GuestReport;
-use unibody_vmm_adapter::{Accel, Feature, Phase, VmSpec, VmState, Vmm, migration, secure_firmware};
+use unibody_vmm_adapter::{
+    Accel, Feature, Phase, VmSpec, VmState, Vmm, VmmError, migration, secure_firmware,
+};
 
 use super::{Host, lock, say_lost, small_pages};
 use crate::vm_host::VmHost;
@@ -230,6 +232,7 @@ impl Host {
             .then(|| self.apply_cpu_limit(name, pid, cpu_percent).err())
             .flatten();
         let trouble = (self.check_disks(&*vmm, name, is_paused, listed))
+            .or(self.complete_removals(&*vmm, name))
             .or(unserved.map(|why| format!("the drives and variables of VM {name} are not served: {why:#}")))
             .or(unreached.map(|why| format!("VM {name} can not reach a disk: {}", chain(&why))))
             .or(unlimited.map(|why| format!("the limit of VM {name} on CPU is not applied: {why}")));
@@ -245,6 +248,25 @@ impl Host {
             .troubles
             .extend(trouble.map(|text| (name.to_owned(), text)));
         true
+    }
+
+    /// Completes the removals that a guest has followed late. Returns the trouble of one that is still open.
+    fn complete_removals(&self, vmm: &dyn Vmm, name: &str) -> Option<String> {
+        let mut trouble = None;
+        for volume in self.root.leaving(name) {
+            let is_released = matches!(vmm.holds_volume(name, &volume), Ok(false));
+            if is_released && vmm.remove_volume(name, &volume, Duration::ZERO.into()).is_ok() {
+                self.node.record(
+                    name,
+                    format!("the guest of VM {name} has released volume {volume}"),
+                );
+                // The specification has changed.
+                self.disturb(name);
+            } else {
+                trouble = Some(VmmError::NotReleased { volume }.to_string());
+            }
+        }
+        trouble
     }
 
     /// Changes the limit of a VMM, unless it has that one. A file tells the next process of the node what it has.
