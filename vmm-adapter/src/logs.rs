@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::OFlags;
@@ -37,15 +37,22 @@ pub(crate) fn tail(path: &Path, begin: u64) -> String {
     }
 }
 
-/// Opens a serial log for appending. A named pipe without a reader is an error, since the start would wait for ever.
+/// Opens a serial log for appending, and closes it to other users. A named pipe without a reader is an error, since the start would wait for ever.
 pub(crate) fn open_serial(path: &Path) -> Result<File, VmmError> {
     let open = || {
         let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
         let file = File::options()
             .create(true)
             .append(true)
+            .mode(0o600)
             .custom_flags(flags)
             .open(path)?;
+        let meta = file.metadata()?;
+        if meta.is_file() && meta.mode() & 0o007 != 0 {
+            // Only its owner can change it. A user who names another's file has chosen its readers.
+            file.set_permissions(fs::Permissions::from_mode(meta.mode() & 0o770))
+                .ok();
+        }
         rustix::fs::fcntl_setfl(&file, OFlags::APPEND)?;
         Ok(file)
     };

@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -43,6 +45,44 @@ fn metrics(cluster: &Cluster, node: usize) -> String {
 
 fn top(cluster: &Cluster) -> Value {
     cluster.json(1, &["top", "--interval", "1"])
+}
+
+#[test]
+fn other_local_users_get_neither_the_screen_nor_the_log_nor_the_command_line() {
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    define(&cluster, "display = true", "");
+    let log = cluster.str("web.serial");
+    std::fs::File::create(&log)
+        .unwrap()
+        .set_permissions(std::fs::Permissions::from_mode(0o644))
+        .unwrap();
+    cluster.start_vm(1, "web").unwrap();
+    assert_eq!(cluster.guest_says("web"), "wrote");
+    assert_eq!(std::fs::metadata(log).unwrap().mode() & 0o777, 0o640);
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", cluster.vmm(1, "web").unwrap().pid));
+    assert!(!arguments.unwrap().contains("live web"));
+
+    if !rustix::process::geteuid().is_root() {
+        return skip("only root can be another user");
+    }
+    let (_vnc, mut lines) = Owned::spawn(
+        cluster
+            .command(1, &["vm", "vnc", "web", "--port", "0"])
+            .env_remove("SUDO_UID"),
+    );
+    let read = format!("head -c 3 </dev/tcp/{}", lines.next().unwrap().replace(':', "/"));
+    let greeting = |user| {
+        stdout(
+            Command::new("bash")
+                .args(["-c", &read])
+                .current_dir("/")
+                .uid(user),
+        )
+    };
+    assert_eq!([0, 65534].map(greeting), ["RFB", ""]);
 }
 
 #[test]

@@ -292,9 +292,6 @@ pub(crate) fn arguments(
             option(flag, path.to_string_lossy().into_owned());
         }
     }
-    if let Some(cmdline) = &spec.boot.cmdline {
-        option("append", cmdline.clone());
-    }
     if let Some(path) = spec
         .boot
         .firmware

@@ -291,6 +291,8 @@ impl Program {
         // The guest is held until QEMU answers. One that powers off at once would look like a failed start otherwise.
         command.args(["-S", "-trace", EXIT_TRACE, "-trace", STATE_TRACE]);
         command.args(running.iter().flat_map(|_| ["-incoming", "defer"]));
+        let cmdline = launch.spec.boot.cmdline.as_ref();
+        command.args(cmdline.map(|_| "--preconfig"));
         let needs = || {
             if let Some(flash) = &firmware {
                 uefi::provide_variables(flash, launch.spec, &launch.dir.uefi_variables())?;
@@ -322,7 +324,12 @@ impl Program {
                 running,
             ))
         };
-        let started = launch.run(command, needs, arguments, |process, _| bring_up(process));
+        let started = launch.run(command, needs, arguments, |process, _| {
+            if let Some(cmdline) = cmdline {
+                pass_cmdline(launch.dir, process, cmdline)?;
+            }
+            bring_up(process)
+        });
         started.map_err(|error| findings::advise(error, launch.spec))
     }
 }
@@ -494,6 +501,19 @@ fn finish_exit(dir: &VmDir) -> Result<(), VmmError> {
         state.process.wait(ANSWER_TIMEOUT.into());
     }
     Ok(())
+}
+
+/// Gives a QEMU that waits in `--preconfig` the kernel's command line, and lets it build the machine. Every local user could read
+/// an argument, and a file for `-readconfig` takes neither quotes nor long values.
+fn pass_cmdline(dir: &VmDir, process: &Process, cmdline: &str) -> Result<(), VmmError> {
+    let mut monitor = process.retry(START_TIMEOUT, || Monitor::connect(dir))?;
+    monitor.execute(
+        "qom-set",
+        json!({ "path": "/machine", "property": "append", "value": cmdline }),
+    )?;
+    let built = monitor.execute("x-exit-preconfig", json!({}));
+    // A QEMU that cannot build the machine exits, and its log has the reason.
+    built.inspect_err(|_| _ = process.wait(CONNECT_TIMEOUT.into()))
 }
 
 /// Waits until QEMU answers, and lets its guest run.

@@ -8,6 +8,7 @@ mod import;
 mod media;
 mod moves;
 mod password;
+mod peer;
 mod remote;
 mod set;
 mod settings;

@@ -171,12 +171,14 @@ fn serve_screen(args: &VncArgs, out: Out, open: impl Fn(&str) -> Result<UnixStre
         true => println!("{}", json!({ "vm": name, "address": address })),
         false => println!("{address}"),
     }
-    eprintln!(
-        "unibody: connect a VNC viewer to this address. Every user of this machine can, until you press Ctrl-C"
-    );
+    eprintln!("unibody: connect a VNC viewer to this address, until you press Ctrl-C");
     let mut viewers: Vec<std::thread::JoinHandle<_>> = Vec::new();
     loop {
-        let (viewer, _) = listener.accept()?;
+        let (viewer, from) = listener.accept()?;
+        if !super::peer::is_own(from, address) {
+            eprintln!("unibody: a viewer was refused, because another user of this machine has started it");
+            continue;
+        }
         viewers.retain(|thread| !thread.is_finished());
         if viewers.len() >= VIEWERS_MAX {
             eprintln!("unibody: a viewer was refused, because {VIEWERS_MAX} are connected");

@@ -24,7 +24,6 @@ fn the_command_line_has_all_values_of_the_specification() {
         "-qmp unix:/run,,1/v/api.sock,server=on,wait=off",
         "socket,id=serial0,path=/run,,1/v/tty.sock,server=on,wait=off,logfile=/a,,b,logappend=on",
         "-kernel /k",
-        "-append x y",
         "socket,id=chr-root,path=/s,,1,reconnect=1 ",
         "vhost-user-blk-pci,id=vol-root,chardev=chr-root,num-queues=2,bus=port0,bootindex=1 ",
         "tap,id=net0,ifname=tap0,script=no,downscript=no",
@@ -32,6 +31,7 @@ fn the_command_line_has_all_values_of_the_specification() {
     ] {
         assert!(line.contains(part), "{part} is missing in {line}");
     }
+    assert!(!line.contains("x y"), "every user can read it");
     assert_eq!(line.matches("pcie-root-port").count(), 1 + 2 * SPARE_PORTS);
     let line = arguments(&spec(), Accel::Kvm, &dir, &Passed::default(), None, (9, 2), None).join(" ");
     assert!(line.contains("-m 1048576K"), "{line}");
