@@ -188,6 +188,9 @@ pub struct VmSpec {
     /// Whether the agent freezes the guest's file systems for snapshots and backups.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub freeze: bool,
+    /// Whether Windows is frozen even if it counts that as a full backup, which breaks the chains of the guest's own backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze_as_full_backup: bool,
     /// Whether the guest has a VM generation ID, which changes when it is restored or cloned. Cloud Hypervisor runs it without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub generation_id: bool,

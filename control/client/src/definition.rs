@@ -90,6 +90,7 @@ impl Definition {
             protected: _,
             agent: _,
             freeze: _,
+            freeze_as_full_backup: _,
             generation_id: _,
             cdrom_drive: _,
             vcpus: _,
@@ -313,6 +314,7 @@ impl Definition {
                 FORMAT_WITH_SAFE_DEFAULTS,
                 spec.cloud_init.iter().any(has_record)
                     || spec.stay_off.is_some()
+                    || spec.freeze_as_full_backup
                     || spec.volumes.iter().any(|disk| disk.serial.is_some()),
             ),
             (FORMAT_WITH_ADDRESSES, spec.updates_network()),

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use super::arguments::AGENT_ID;
@@ -24,6 +25,11 @@ const DELIMITER: u8 = 0xff;
 /// Most addresses that are kept of one interface, and most characters of an error.
 const ADDRESSES_MAX: usize = 8;
 const ERROR_CHARS_MAX: usize = 200;
+
+/// The key of Windows' registry whose value `VssOption` says what kind of backup a freeze counts as.
+const VSS_KEY: &str = r"HKLM\SYSTEM\CurrentControlSet\Services\QEMU Guest Agent VSS Provider";
+/// Pause between two questions whether a program in the guest has ended.
+const EXEC_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a guest may take to freeze.
 pub fn freeze_timeout(is_windows: bool) -> Duration {
@@ -103,7 +109,11 @@ impl GuestAgent {
     }
 
     fn ask(&mut self, command: &str, timeout: Duration) -> io::Result<Value> {
-        self.send(command, json!({}), timeout)?;
+        self.ask_with(command, json!({}), timeout)
+    }
+
+    fn ask_with(&mut self, command: &str, arguments: Value, timeout: Duration) -> io::Result<Value> {
+        self.send(command, arguments, timeout)?;
         let mut answer = self.next()?;
         if let Some(why) = answer["error"]["desc"].as_str() {
             let why: String = why
@@ -158,6 +168,40 @@ impl GuestAgent {
             )
         };
         Ok(macs.iter().map(of).collect())
+    }
+
+    /// Whether the guest says that it is Windows.
+    ///
+    /// # Errors
+    /// The agent does not answer.
+    pub fn is_windows(&mut self) -> io::Result<bool> {
+        match self.ask("guest-get-osinfo", ANSWER_TIMEOUT) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
+            system => Ok(system?["id"] == "mswindows"),
+        }
+    }
+
+    /// Whether Windows counts a freeze as a copy-only backup, which leaves the guest's own chains of backups alone.
+    ///
+    /// # Errors
+    /// The agent refuses to run a program, or does not answer.
+    pub fn freezes_copy_only(&mut self) -> io::Result<bool> {
+        let search = ["query", VSS_KEY, "/v", "VssOption"];
+        let run = json!({ "path": "reg.exe", "arg": search, "capture-output": true });
+        let pid = self.ask_with("guest-exec", run, ANSWER_TIMEOUT)?["pid"].take();
+        let end = Instant::now() + ANSWER_TIMEOUT;
+        while Instant::now() < end {
+            let status = self.ask_with("guest-exec-status", json!({ "pid": pid }), ANSWER_TIMEOUT)?;
+            if status["exited"] == true {
+                let output = BASE64_STANDARD.decode(status["out-data"].as_str().unwrap_or_default());
+                let is_five = |line: &str| line.split_whitespace().eq(["VssOption", "REG_DWORD", "0x5"]);
+                return Ok(String::from_utf8_lossy(&output.unwrap_or_default())
+                    .lines()
+                    .any(is_five));
+            }
+            std::thread::sleep(EXEC_PAUSE);
+        }
+        Err(io::Error::other("Windows is slow to read its registry"))
     }
 
     /// Has the guest write its caches out, and hold back further writes.
@@ -234,6 +278,26 @@ mod tests {
             let Answer(_, deadline) = agent.0.get_ref();
             assert!((before..=Instant::now()).contains(&(*deadline - Duration::from_secs(seconds))));
         }
+    }
+
+    #[test]
+    fn only_vss_option_5_makes_a_freeze_copy_only() {
+        fn answer(mut to: &UnixStream, output: &str) {
+            let ended = json!({ "exited": true, "out-data": BASE64_STANDARD.encode(output) });
+            for answer in [json!({ "pid": 4 }), json!({ "exited": false }), ended] {
+                writeln!(to, "{}", json!({ "return": answer })).unwrap();
+            }
+        }
+        let is_copy_only = |answer| stand_in(answer).freezes_copy_only().unwrap();
+        assert!(is_copy_only(|to| answer(
+            to,
+            "\r\nHKEY\r\n    VssOption    REG_DWORD    0x5\r\n"
+        )));
+        assert!(!is_copy_only(|to| answer(
+            to,
+            "    VssOption    REG_DWORD    0x1\r\n"
+        )));
+        assert!(!is_copy_only(|to| answer(to, "")));
     }
 
     #[test]

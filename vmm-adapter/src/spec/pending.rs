@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::VmSpec;
 
 /// The keys that a cluster applies at once, or that the caller compares.
-const AT_ONCE: [&str; 12] = [
+const AT_ONCE: [&str; 13] = [
     "notes",
     "tags",
     "protected",
@@ -20,6 +20,7 @@ const AT_ONCE: [&str; 12] = [
     "balance",
     "publish",
     "freeze",
+    "freeze_as_full_backup",
 ];
 
 /// The keys that make the hardware, without what a node fills in.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{Builder, sleep};
 use std::time::{Duration, Instant};
 
-use unibody_vmm_adapter::{GuestAgent, VmSpec};
+use unibody_vmm_adapter::{GuestAgent, VmSpec, freeze_timeout};
 
 use super::node::{Node, lock};
 
@@ -34,6 +34,27 @@ struct Known {
     error: Option<String>,
 }
 
+/// How a guest is frozen.
+#[derive(Clone, Copy)]
+pub(super) struct Freeze {
+    /// Its definition says that it is Windows.
+    pub(super) is_windows: bool,
+    /// Windows may count the freeze as a full backup.
+    pub(super) may_be_full: bool,
+}
+
+impl Freeze {
+    /// Refuses a freeze that could break the chains of a guest's own backups.
+    fn check(self, agent: &mut GuestAgent) -> io::Result<()> {
+        if self.may_be_full || !(self.is_windows || agent.is_windows()?) || agent.freezes_copy_only()? {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            "Windows would count that as a full backup: set its VssOption to 5, or `freeze_as_full_backup` in the VM's definition",
+        ))
+    }
+}
+
 /// The agents of a node's VMs.
 pub(super) struct Agents {
     node: Arc<Node>,
@@ -53,15 +74,16 @@ impl Turn {
         GuestAgent::connect(&self.agents.node.root, &self.vm)
     }
 
-    fn freeze(&mut self, timeout: Duration) -> io::Result<()> {
+    fn freeze(&mut self, how: Freeze) -> io::Result<()> {
         if self.agents.node.is_moving(&self.vm) {
             return Err(io::Error::other("it is being migrated"));
         }
         let Some(mut agent) = self.connect()? else {
             return Ok(());
         };
+        how.check(&mut agent)?;
         std::fs::write(self.agents.note(&self.vm), "")?;
-        agent.freeze(timeout)?;
+        agent.freeze(freeze_timeout(how.is_windows))?;
         self.frozen = Some(agent);
         Ok(())
     }
@@ -137,12 +159,12 @@ impl Agents {
     }
 
     /// Freezes a guest that runs an agent, until the result is dropped. A failure becomes an event.
-    pub(super) fn freeze(self: &Arc<Self>, vm: &str, timeout: Duration) -> Option<Turn> {
+    pub(super) fn freeze(self: &Arc<Self>, vm: &str, how: Freeze) -> Option<Turn> {
         // This waits as long as the freeze of another snapshot may take: two schedules often fall on the same minute.
-        let mut turn = self.turn(vm, timeout);
+        let mut turn = self.turn(vm, freeze_timeout(how.is_windows));
         if let Err(why) = turn.as_mut().map_or_else(
             || Err(io::Error::other("the agent is busy")),
-            |turn| turn.freeze(timeout),
+            |turn| turn.freeze(how),
         ) {
             self.not_frozen(vm, &why);
         }
@@ -218,7 +240,11 @@ mod tests {
         assert!(agents.keep_thawed("a").is_some());
 
         std::fs::write(node.move_note("a"), "").unwrap();
-        drop(agents.freeze("a", Duration::ZERO));
+        let how = Freeze {
+            is_windows: false,
+            may_be_full: false,
+        };
+        drop(agents.freeze("a", how));
         assert!(lock(&node.events)[0].1.ends_with("it is being migrated"));
 
         // An earlier process of the node has frozen it, and no agent answers now.

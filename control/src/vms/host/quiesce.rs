@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use unibody_client::definition::Definition;
-use unibody_vmm_adapter::freeze_timeout;
 
 use super::Host;
-use super::agents::Turn;
+use super::agents::{Freeze, Turn};
 use super::saver::{Saver, Stamp};
 use crate::vm_host::{Quiesced, VmHost};
 
@@ -37,10 +36,16 @@ impl Host {
                 .map(|saver| (saver.stamp(), saver)),
         );
         files.iter().for_each(|(_, saver)| saver.save_for_snapshot());
-        let freezes = runs && Definition::parse(definition).is_ok_and(|definition| definition.spec.freeze);
-        let guest = self.spec(name).ok().filter(|spec| freezes && spec.agent);
+        let wanted = Definition::parse(definition)
+            .ok()
+            .filter(|definition| runs && definition.spec.freeze);
+        let guest = self.spec(name).ok().filter(|spec| spec.agent);
+        let how = wanted.zip(guest).map(|(wanted, guest)| Freeze {
+            is_windows: guest.machine.windows,
+            may_be_full: wanted.spec.freeze_as_full_backup,
+        });
         Box::new(Ready {
-            _frozen: guest.and_then(|spec| self.agents.freeze(name, freeze_timeout(spec.machine.windows))),
+            _frozen: how.and_then(|how| self.agents.freeze(name, how)),
             files,
         })
     }

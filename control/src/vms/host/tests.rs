@@ -96,6 +96,7 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
         protected,
         agent,
         freeze,
+        freeze_as_full_backup,
         generation_id,
         cdrom_drive,
     } = one;
@@ -110,7 +111,7 @@ fn the_documented_example_is_a_vm_and_has_every_field() {
     );
     assert!(!ha && display && free_page_reporting && !cdroms.is_empty() && !publish.is_empty());
     assert!(cpu.is_some() && !nodes.is_empty() && apart.is_some() && order.is_some() && !balance);
-    assert_eq!(stay_off, Some(false));
+    assert!(stay_off == Some(false) && freeze_as_full_backup);
     let cloud_init = cloud_init.unwrap();
     assert!(cloud_init.password.is_some() && cloud_init.user_data.is_some());
 }
