@@ -12,7 +12,7 @@ use unibody_state::{
     FORMAT_WITH_NETWORKS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
 };
 use unibody_vmm_adapter::guest::BUILT_IN;
-use unibody_vmm_adapter::spec::{Boot, Machine, NetworkSpec};
+use unibody_vmm_adapter::spec::{Boot, Machine, NAME_BYTES_MAX, NetworkSpec};
 use unibody_vmm_adapter::{CloudInit, Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
 
 use crate::vm_control::{NicLink, NicNeed, VmChange, VmNeeds};
@@ -185,6 +185,22 @@ impl Definition {
         }
     }
 
+    /// Names a volume for the UEFI variables if the definition has none, and returns it. Otherwise a failover would lose them.
+    /// A VM that has booted by UEFI `before` stays as it was, since such a volume also chooses its VMM.
+    pub fn name_variables(&mut self, before: Option<&VmSpec>) -> Option<String> {
+        const ENDING: &str = ".uefi";
+        let boot = &self.spec.boot;
+        if !boot.uefi || boot.variables.is_some() || self.vmm_without(Feature::Variables).is_some() {
+            return None;
+        }
+        let usual = format!("{:.*}{ENDING}", NAME_BYTES_MAX - ENDING.len(), self.spec.name);
+        self.spec.boot.variables = match before.filter(|before| before.boot.uefi) {
+            Some(before) => before.boot.variables.clone(),
+            None => Some(usual),
+        };
+        self.spec.boot.variables.clone()
+    }
+
     /// The definition of a VM that is being started, if that changes it.
     pub fn at_start(json: &str) -> Option<String> {
         let mut definition = Definition::parse(json).ok()?;
@@ -208,7 +224,7 @@ impl Definition {
             }),
             VmChange::RemoveVolume(name) if spec.boot.variables.as_ref() == Some(name) => {
                 return Err(format!(
-                    "volume {name} keeps the VM's UEFI variables: to give them up, remove `variables` with `unibody vm edit`"
+                    "volume {name} keeps the VM's UEFI variables: to give them up, name another in `variables` with `unibody vm edit`"
                 ));
             }
             VmChange::RemoveVolume(name) if spec.boot.tpm.as_ref() == Some(name) => {

@@ -5,6 +5,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+/// Size of a volume for variables.
+pub const VOLUME_BYTES: usize = 4 << 20;
+
 /// What a volume keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {

@@ -3,8 +3,9 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
-use unibody_client::api::VmDefinition;
+use unibody_client::api::{NewVolume, VmDefinition};
 use unibody_client::definition::{Definition, ends_protection};
+use unibody_client::variables::VOLUME_BYTES;
 use unibody_client::vm_control::{NicLink, VmNeeds};
 use unibody_state::{DefinitionDigest, EventKind, Replaces, Role, State as Control};
 use unibody_vmm_adapter::VmSpec;
@@ -12,6 +13,7 @@ use unibody_vmm_adapter::VmSpec;
 use super::extract::{JsonAsSent, JsonBody, Making, Path};
 use super::vm_process::eject;
 use super::vms::{check_names, check_protection, check_rights, define, extend_schedule, replaces};
+use super::volumes::create_volume;
 use super::{Api, Done};
 use crate::access::{Credential, Identity};
 use crate::failure::{Failure, bad_request, conflict, unavailable, unconfirmed};
@@ -20,18 +22,34 @@ fn tag(definition: &str) -> String {
     format!("\"{:032x}\"", DefinitionDigest::of(definition).0)
 }
 
-/// See [`Definition::complete`].
-fn complete(state: &Control, needs: VmNeeds, json: String) -> Result<(VmNeeds, String), Failure> {
+/// See [`Definition::complete`]. This also creates the volume for UEFI variables, if the definition lacks one.
+async fn complete(
+    api: &Api,
+    state: &Control,
+    needs: VmNeeds,
+    json: String,
+) -> Result<(VmNeeds, String), Failure> {
     let Ok(mut definition) = Definition::parse(&json) else {
         return Ok((needs, json));
     };
     let before = state.vms.get(&needs.name);
     let before = before.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
-    definition.complete(before.as_ref().map(|before| &before.spec), state.format);
+    let before = before.as_ref().map(|before| &before.spec);
+    definition.complete(before, state.format);
+    let variables = definition.name_variables(before);
     definition
         .spec
         .check()
         .map_err(|error| bad_request(error.to_string()))?;
+    // A volume of that name may be left from an earlier attempt. A start refuses one with other data.
+    if let Some(name) = variables.filter(|name| !state.volumes.contains_key(name)) {
+        let disk = needs.volumes.first().map(|disk| state.volume(disk)).transpose()?;
+        let volume = NewVolume {
+            stripe_width: Some(1),
+            ..NewVolume::new(&name, VOLUME_BYTES as u64, disk.map_or(1, |disk| disk.mirror))
+        };
+        create_volume(Making(api.clone()), JsonBody(volume)).await?;
+    }
     definition.to_json().map_err(bad_request)
 }
 
@@ -178,7 +196,7 @@ pub(super) async fn define_vm(
             &is_taken,
         )
         .map_err(bad_request)?;
-    let (needs, definition) = complete(state, needs, definition)?;
+    let (needs, definition) = complete(&api, state, needs, definition).await?;
     let mut dropped = before.map(|spec| spec.volumes.clone()).unwrap_or_default();
     dropped.retain(|volume| !needs.volumes.contains(volume));
     let volumes = needs.volumes.clone();

@@ -1,4 +1,4 @@
-//! What cloud-init gets when a VM that has run is changed or copied.
+//! What a node adds to a definition, and what cloud-init gets when a VM that has run is changed or copied.
 
 use unibody_harness::words;
 use unibody_vmm_adapter::VmmKind;
@@ -60,4 +60,18 @@ fn user_data_runs_once_and_a_replaced_key_is_revoked() {
     run(&format!("vm set db --ssh-key {ben}"));
     let seed = seed(&cluster, "db");
     assert!(seed.contains("cloud-boothook") && seed.contains("GhscHR4f") && !seed.contains("mkfs"));
+}
+
+#[test]
+fn a_definition_with_uefi_gets_a_volume_for_its_variables() {
+    let cluster = Cluster::start(1, "256M");
+    cluster.run(1, &words("volume create db --size 4M --copies 1"));
+    let file = cluster.str("db.toml");
+    let text = "name = 'db'\nmemory = '32M'\nvolumes = [{ name = 'db' }]\nboot.uefi = true";
+    std::fs::write(&file, text).unwrap();
+    for _ in 0..2 {
+        cluster.run(1, &["vm", "define", &file]);
+        let defined = cluster.json(1, &words("vm status db"));
+        assert_eq!(defined["volumes"], serde_json::json!(["db", "db.uefi"]));
+    }
 }

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 pub use boot::needs_bios;
+pub use unibody_client::variables::VOLUME_BYTES as VARIABLES_BYTES;
 use unibody_vmm_adapter::confine_self;
-pub use variables::VOLUME_BYTES as VARIABLES_BYTES;
 
 use crate::caller::Caller;
 use crate::nbd::{self, Offer};

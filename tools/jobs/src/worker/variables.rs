@@ -15,15 +15,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{Mode, OFlags};
-use unibody_client::variables::{Job, Kind, NO_RUN, Step};
+use unibody_client::variables::{Job, Kind, NO_RUN, Step, VOLUME_BYTES};
 use unibody_dataplane::checksum::crc32c;
 use unibody_dataplane::ids::BLOCK;
 
 use crate::volume_io::Client;
 
-const SLOT_BYTES: usize = 2 << 20;
-/// Size of a volume for variables.
-pub const VOLUME_BYTES: usize = 2 * SLOT_BYTES;
+const SLOT_BYTES: usize = VOLUME_BYTES / 2;
 
 fn magic(kind: Kind) -> &'static [u8; 8] {
     match kind {

@@ -45,6 +45,11 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: 
     }
     let mut dropped = known.map(|vm| vm.volumes).unwrap_or_default();
     dropped.retain(|volume| !new.volume_names().any(|kept| kept == volume));
+    if !dropped.is_empty() && new.boot.uefi && new.boot.variables.is_none() {
+        // The node keeps that volume.
+        let variables = fetch(client, &name)?.0.boot.variables;
+        dropped.retain(|volume| variables.as_ref() != Some(volume));
+    }
     if !dropped.is_empty() && !force {
         let (before, after) = (to_file(&fetch(client, &name)?.0)?, to_file(&new)?);
         let difference = similar::TextDiff::from_lines(&before, &after);
@@ -62,7 +67,6 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: 
         }
     }
     client.define_vm(&name, &VmDefinition::replacing(None, definition))?;
-    warn_of_local_variables(&new);
     warn_of_first_boot(&new);
     Ok(name)
 }
@@ -79,16 +83,6 @@ pub(super) fn warn_of_first_boot(spec: &VmSpec) {
     }
     if let Some(Err(why)) = cloud_init.user_data.as_deref().map(check_user_data) {
         eprintln!("unibody: warning: cloud_init.user_data: {why}");
-    }
-}
-
-fn warn_of_local_variables(spec: &VmSpec) {
-    if spec.boot.uefi && spec.boot.variables.is_none() {
-        eprintln!(
-            "unibody: the UEFI variables of VM {0} stay on the node that sets them. To keep them with the VM, run \
-             `unibody volume create {0}.uefi --size 4M` and add `variables = \"{0}.uefi\"` to [boot]",
-            spec.name
-        );
     }
 }
 
@@ -112,7 +106,6 @@ pub(super) fn edit(client: &Client, name: &str, out: Out) -> Result<()> {
         );
         if new != old {
             client.define_vm(name, &VmDefinition::replacing(Some(stored.clone()), definition))?;
-            warn_of_local_variables(&new);
             warn_of_first_boot(&new);
         }
         Ok(new != old)
