@@ -47,6 +47,7 @@ pub use backend::{BackendError, VIRTIO_BLK_F_RO, offered_features};
 pub use catalog::{choose, find};
 pub use error::VmmError;
 pub use feature::Feature;
+pub use jail::alone::renew_socket;
 pub use jail::companion::{confine_self, confine_tool};
 pub use jail::user::{FIRST_FREE_ID, lacks_free_ids};
 pub use kind::{Firmware, VmmKind, VmmName};

@@ -180,6 +180,9 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
     let has_reported = wait_until(Duration::from_secs(60), || guest::verdict(&serial).is_some());
     assert!(has_reported, "the guest has reported no result");
     assert!(running());
+    let confinement = &json(&["status", "hold"])["status"]["confinement"];
+    let can_give_users = rustix::process::geteuid().is_root() && !unibody_vmm_adapter::lacks_free_ids();
+    assert_eq!(confinement["user"].is_u64(), can_give_users, "{confinement}");
     node.kill();
     assert!(running());
     let node = Node::start(&flags);

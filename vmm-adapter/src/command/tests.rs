@@ -209,7 +209,7 @@ fn a_defined_vmm_runs_confined_or_not_at_all() {
         .unwrap()
         .start(&node.spec())
         .unwrap_err();
-    assert!(error.to_string().contains("outside of a cluster"), "{error}");
+    assert!(error.to_string().contains("serve its volumes"), "{error}");
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! * What this machine does not allow is left out, and recorded as a gap in the VM's state. Any other failure fails the start.
 //! * A VMM that a file defines starts without a gap, or not at all.
 
+pub(crate) mod alone;
 pub(crate) mod companion;
 mod files;
 mod filter;

@@ -85,11 +85,13 @@ pub(super) fn obstacle(
     files: &[PathBuf],
     mut devices: impl Iterator<Item = &'static str>,
 ) -> Option<String> {
-    if !may_have_user {
-        return Some("it was started outside of a cluster, or before all nodes were upgraded".into());
-    }
     if let Some(why) = lacks_right() {
         return Some(why);
+    }
+    if !may_have_user {
+        return Some(
+            "not all nodes that serve its volumes run as root, with this version of the program".into(),
+        );
     }
     if let Some(file) = files.iter().find(|file| !file.exists()) {
         return Some(format!("{} does not exist", file.display()));

@@ -431,6 +431,14 @@ impl Volumes {
         {
             // The next listing of the VMs tries again, and reports a failure.
             host.renew_sockets(&vm, &name).ok();
+        } else if context.is_alone()
+            && let Err(error) = unibody_vmm_adapter::renew_socket(&served.socket)
+        {
+            tracing::error!(
+                volume = name,
+                "the VM of volume {name} can not reach it: {}",
+                chain(&error)
+            );
         }
         attachment.export.is_some()
     }

@@ -346,8 +346,9 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
         VmCommand::Reboot { vms, guest } => {
             return vms.each(None, out, |name| {
                 let name = name.to_string_lossy().into_owned();
-                let vmm = vmm_of(root, &name)?;
-                let (stopped, started) = swap(&root.spec(&name)?, &*vmm, &*vmm, guest.timeout())?;
+                let (vmm, spec) = (vmm_of(root, &name)?, root.spec(&name)?);
+                let next = vmm.profile().clone().adapter(root.for_start(&spec));
+                let (stopped, started) = swap(&spec, &*vmm, &*next, guest.timeout())?;
                 output::warn(&started.notices);
                 let killed = stopped == Stopped::Killed;
                 let text = format!("{name}: {}, then started again", guest.outcome(killed, true));
@@ -403,6 +404,15 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
                 readonly,
                 ..VolumeSpec::new(&volume)
             };
+            let has_user = root
+                .running(&name)?
+                .is_some_and(|state| state.confinement.user.is_some());
+            if has_user && !root.entrust(&name, &spec) {
+                bail!(
+                    "VM {name} would lose {} at a restart of its server: serve it as root, with this version of the program",
+                    socket.display()
+                );
+            }
             vmm.add_volume(&name, &spec)?;
             out.done("", &json!({ "vm": name, "added": spec.name }))?;
         }
@@ -421,7 +431,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
             }
             // The present specification: volumes may have been added and removed since the start.
             let spec = root.spec(&name)?;
-            let to_vmm = root.vmm(&to)?;
+            let to_vmm = root.for_start(&spec).vmm(&to)?;
             output::warn(host::lacks_under(&*to_vmm, &spec).as_slice());
             let (stopped, started) = swap(&spec, &*from, &*to_vmm, guest.timeout())?;
             output::warn(&started.notices);
@@ -631,14 +641,15 @@ fn start(root: &RuntimeRoot, mut spec: VmSpec, vmm: Option<VmmName>) -> Result<D
     if let Some(key) = spec.cluster_key() {
         bail!("`{key}` works only in a cluster: leave it out, or name a node with --node-dir or --api");
     }
+    if find(root, &spec.name)?.is_some() {
+        bail!("{} is running already", spec.name);
+    }
+    let root = &root.for_start(&spec);
     let (adapter, notice) = match vmm.or(named) {
         Some(name) => (root.vmm(&name)?, None),
         None => choose(root, &spec, host::needs_bios)
             .context("no VMM can be used: see `unibody vm vmms`, and install one")?,
     };
-    if find(root, &spec.name)?.is_some() {
-        bail!("{} is running already", spec.name);
-    }
     definition::warn_of_first_boot(&spec);
     let mut started = adapter.start(&spec)?;
     started
