@@ -239,6 +239,15 @@ pub trait Vmm: Send + Sync {
         false
     }
 
+    /// Makes a VMM set up its disks again that has connected to a new process of the node, and sends nothing. Returns whether it
+    /// has tried: a paused guest needs no help.
+    ///
+    /// # Errors
+    /// The VMM does not answer, or a volume is not served. The guest may be left paused.
+    fn restart_disks(&self, _name: &str) -> Result<bool, VmmError> {
+        Ok(false)
+    }
+
     /// Connects to the first serial port of a running VM. It serves one program at a time.
     ///
     /// # Errors

@@ -9,6 +9,9 @@ pub trait NodeVolumes: Send + Sync {
     /// The volumes that are served and have no client. The call waits for the agent, too.
     fn unconnected(&self) -> std::collections::BTreeSet<String>;
 
+    /// The volumes whose client has connected, and has said nothing yet. The call waits for the agent, too.
+    fn silent(&self) -> std::collections::BTreeSet<String>;
+
     /// A number that changes whenever a volume is restored. `None` unless the VM is placed on this node. The call does not block.
     fn lineage(&self, vm: &str, volume: &str) -> Option<u64>;
 }

@@ -44,6 +44,14 @@ impl NodeVolumes for HostVolumes {
         answer.recv().unwrap_or_default()
     }
 
+    fn silent(&self) -> BTreeSet<String> {
+        let (reply, answer) = mpsc::channel();
+        self.inputs.send(Input::Volumes(Box::new(move |volumes| {
+            _ = reply.send(volumes.silent())
+        })));
+        answer.recv().unwrap_or_default()
+    }
+
     fn lineage(&self, vm: &str, volume: &str) -> Option<u64> {
         let state = Arc::clone(&self.views.borrow().state);
         let vm = state.vms.get(vm)?;

@@ -182,6 +182,8 @@ pub struct Shared {
     is_abandoned: AtomicBool,
     /// See [`Shared::waiting`].
     waiting: [AtomicU32; 2],
+    /// See [`Handle::is_silent`].
+    is_silent: AtomicBool,
     /// See [`Handle::disturbances`].
     disturbances: AtomicU64,
     negotiated: Mutex<Negotiated>,
@@ -202,6 +204,7 @@ impl Shared {
             has_guest: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             waiting: Default::default(),
+            is_silent: AtomicBool::new(false),
             disturbances: AtomicU64::new(0),
             negotiated: Mutex::default(),
             counters: Counters::default(),

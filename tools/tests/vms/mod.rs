@@ -19,6 +19,7 @@ mod machine;
 mod moves;
 pub(crate) mod named;
 mod operator;
+mod paused;
 mod power_off;
 mod promises;
 mod real_servers;

@@ -203,6 +203,19 @@ impl Vmm for Qemu {
         log.lines().any(|line| line.ends_with(&event))
     }
 
+    /// QEMU 7.2 to 8.1 stops watching a connection that ends while its device is not in use, and then misses the end of every
+    /// later one. But it sets the device up whenever the guest is resumed, and the in-flight log has the open requests.
+    fn restart_disks(&self, name: &str) -> Result<bool, VmmError> {
+        // QEMU serves one connection at a time, so no user's pause comes in between.
+        self.with(name, |monitor| {
+            if monitor.phase()? != Phase::Running {
+                return Ok(false);
+            }
+            monitor.execute("stop", json!({}))?;
+            monitor.resume().map(|()| true)
+        })
+    }
+
     fn console(&self, name: &str) -> Result<UnixStream, VmmError> {
         backend::connect_console(&self.root.vm(name).serial_socket())
     }

@@ -77,6 +77,16 @@ impl Volumes {
         free.map(|attachment| attachment.name.clone()).collect()
     }
 
+    /// The volumes whose client has connected, and has said nothing yet.
+    pub(crate) fn silent(&self) -> BTreeSet<String> {
+        let is_silent = |export: &Export| export.handle().is_silent();
+        let silent = self
+            .attachments
+            .iter()
+            .filter(|one| one.export.as_ref().is_some_and(is_silent));
+        silent.map(|attachment| attachment.name.clone()).collect()
+    }
+
     /// The socket of a volume, if the volume is being served with the access that its VM asks for.
     pub(crate) fn socket(&self, name: &str) -> Option<PathBuf> {
         let attachment = self.attachments.find(name)?;

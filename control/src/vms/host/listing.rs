@@ -16,6 +16,7 @@ use unibody_vmm_adapter::{
     Accel, Feature, Phase, VmSpec, VmState, Vmm, VmmError, migration, secure_firmware,
 };
 
+use super::silence::Silences;
 use super::{Host, lock, say_lost, small_pages};
 use crate::vm_host::VmHost;
 
@@ -35,6 +36,8 @@ pub(super) struct Listed {
     pub(super) small_pages: Option<String>,
     /// The VMs without reconnection that have a disk without a client, with their process ids.
     closed: BTreeMap<String, Option<u32>>,
+    /// The VMs with a disk whose client says nothing.
+    pub(super) silences: Silences,
     /// The VMs that run.
     guests: BTreeMap<String, Arc<Quiet>>,
     /// When the firmware for Secure Boot was read, and its checksum.
@@ -65,6 +68,7 @@ impl Host {
                 .for_each(|name| _ = self.services.resume(name));
         }
         let unconnected = LazyCell::new(|| self.unconnected());
+        let silent = LazyCell::new(|| self.silent_volumes());
         let has_its_disks = |Quiet { state, spec, .. }: &Quiet| {
             state.vmm.has(Feature::Reconnect)
                 || spec.volumes.iter().all(|disk| !unconnected.contains(&disk.name))
@@ -83,7 +87,10 @@ impl Host {
             if let Some(trouble) = listed
                 .guests
                 .get(name)
-                .and_then(|guest| self.check_devices(guest))
+                .and_then(|guest| {
+                    let hangs = self.wake((&guest.state, &guest.spec), &silent, &mut listed.silences);
+                    self.check_devices(guest).or(hangs)
+                })
                 .or_else(|| self.services.trouble(name))
             {
                 listed.troubles.entry(name.clone()).or_insert(trouble);

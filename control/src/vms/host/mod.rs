@@ -14,6 +14,7 @@ mod node;
 mod quiesce;
 mod saver;
 mod services;
+mod silence;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use vhost::vhost_user::{BackendReqHandler, Error};
@@ -64,6 +65,7 @@ impl Connection {
                 "if the node is killed, Cloud Hypervisor may not reconnect to this volume: {error}"
             ));
         });
+        device.shared.is_silent.store(true, Ordering::Relaxed);
         Connection {
             _last: last.ok(),
             socket: Socket::New(stream),
@@ -97,8 +99,14 @@ impl Connection {
     }
 
     /// Makes a new connection continue a saved session.
-    pub(super) fn restore(&mut self, saved: &SavedSession, fds: &[OwnedFd]) -> io::Result<()> {
+    pub(super) fn restore(
+        &mut self,
+        device: &Device,
+        saved: &SavedSession,
+        fds: &[OwnedFd],
+    ) -> io::Result<()> {
         if let Socket::New(stream) = std::mem::replace(&mut self.socket, Socket::Closed) {
+            device.shared.is_silent.store(false, Ordering::Relaxed);
             self.session().restore(saved, fds)?;
             self.socket = Socket::Open(negotiated(stream, &self.session, saved.protocol, saved.features)?);
         }
@@ -146,12 +154,7 @@ impl Connection {
         if let Socket::New(_) = self.socket
             && let Socket::New(stream) = std::mem::replace(&mut self.socket, Socket::Closed)
         {
-            if next.code == SET_FEATURES {
-                device.report(
-                    "the VMM did not notice that its back end was restarted, since its guest was paused or had no driver. QEMU 7.2 to \
-                     8.1 will not notice the next restart either, and then the disk hangs: restart such a VM before",
-                );
-            }
+            device.shared.is_silent.store(false, Ordering::Relaxed);
             let handler = handler(stream, next.code, &self.session).map_err(Error::SocketError)?;
             self.socket = Socket::Open(handler);
         }

@@ -64,6 +64,11 @@ impl Handle {
         self.0.connected()
     }
 
+    /// Whether a front end has connected, and has sent no message yet. This takes no lock.
+    pub fn is_silent(&self) -> bool {
+        self.connected() && self.0.shared.is_silent.load(Ordering::Relaxed)
+    }
+
     /// Whether the export has ended, or fails all requests because its guest knew other contents.
     pub fn has_failed(&self) -> bool {
         self.0.stopping() || self.with(|session| session.is_some_and(|session| session.is_foreign()))

@@ -71,7 +71,7 @@ impl Device {
         self.threads.watch(stream.as_raw_fd(), self.number)?;
         let mut connection = Connection::new(stream, self);
         if let Some(session) = session {
-            connection.restore(session, fds)?;
+            connection.restore(self, session, fds)?;
         }
         if let Some(socket) = saved.back_channel {
             self.listens(kept(fds, socket)?);
