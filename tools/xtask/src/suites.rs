@@ -218,6 +218,7 @@ pub(crate) const SUITES: &[Suite] = &[
             "unibody-tools::program cluster::guest::",
             "unibody-tools::program guest::",
             "unibody-tools::program vms::boot::",
+            "unibody-tools::program vms::disks::",
             "unibody-tools::program web::the_page",
         ],
         load: Load::Guests,
