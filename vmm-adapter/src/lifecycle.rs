@@ -200,8 +200,12 @@ pub(crate) fn stop(
     dir.note_request(&process).ok();
     let deadline = timeout.deadline();
     let left = || deadline.saturating_duration_since(Instant::now());
+    let mut was_asked = false;
     let failure = loop {
-        match ask(&dir) {
+        // A guest that has been asked once keeps its time, although its VMM misses a repetition.
+        let asked = ask(&dir).or_else(|error| if was_asked { Ok(()) } else { Err(error) });
+        was_asked = true;
+        match asked {
             Ok(()) if process.wait(timeout.lasting(left().min(ASK_INTERVAL))) => {
                 return Ok(Stopped::Graceful);
             }

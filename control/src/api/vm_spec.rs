@@ -1,5 +1,7 @@
 //! Reads and writes the definition of a VM as TOML, or as typed JSON with the same keys.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
@@ -22,6 +24,16 @@ fn tag(definition: &str) -> String {
     format!("\"{:032x}\"", DefinitionDigest::of(definition).0)
 }
 
+/// Whether this node can run QEMU. No other VMM keeps UEFI variables, so without it a VM that has them would not start.
+async fn has_qemu(api: &Api) -> bool {
+    let host = Arc::clone(&api.host);
+    let vmms = tokio::task::spawn_blocking(move || host.vmms())
+        .await
+        .unwrap_or_default();
+    let mut all = vmms.as_array().into_iter().flatten();
+    all.any(|one| one["vmm"] == "qemu" && one["error"].is_null())
+}
+
 /// See [`Definition::complete`]. This also creates the volume for UEFI variables, if the definition lacks one.
 async fn complete(
     api: &Api,
@@ -36,7 +48,9 @@ async fn complete(
     let before = before.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
     let before = before.as_ref().map(|before| &before.spec);
     definition.complete(before, state.format);
-    let variables = definition.name_variables(before);
+    let has_had_volume = before.is_some_and(|before| before.boot.variables.is_some());
+    let is_possible = definition.spec.boot.uefi && (has_had_volume || has_qemu(api).await);
+    let variables = is_possible.then(|| definition.name_variables(before)).flatten();
     definition
         .spec
         .check()

@@ -403,7 +403,9 @@ pub(super) async fn stop_vm(
     if seconds.is_none() {
         super::vm_process::check_button(&api, &name).await?;
     }
-    stop(&api, name, seconds).await
+    // The nodes of older formats kill a guest after a minute, unless it has more time.
+    let is_old = api.view().await.0.state.format < unibody_state::FORMAT_WITH_SAFE_DEFAULTS;
+    stop(&api, name, seconds.or(is_old.then_some(SECONDS_MAX))).await
 }
 
 /// Records in the control state that a VM is to stop, and how long its guest has to shut down.

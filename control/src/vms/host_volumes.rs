@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
 use unibody_state::NodeId;
@@ -10,6 +11,9 @@ use super::context::{Context, Input};
 use crate::agent::Mailbox;
 use crate::state_store::View;
 use crate::vm_host::NodeVolumes;
+
+/// How long a listing waits for the agent to name the silent volumes.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct HostVolumes {
     me: NodeId,
@@ -49,7 +53,8 @@ impl NodeVolumes for HostVolumes {
         self.inputs.send(Input::Volumes(Box::new(move |volumes| {
             _ = reply.send(volumes.silent())
         })));
-        answer.recv().unwrap_or_default()
+        // The agent itself lists the VMs when it stops them all, and cannot answer meanwhile.
+        answer.recv_timeout(SILENT_WAIT).unwrap_or_default()
     }
 
     fn lineage(&self, vm: &str, volume: &str) -> Option<u64> {

@@ -129,7 +129,7 @@ impl CloudInit {
         let name = self.hostname.as_deref().unwrap_or(vm);
         // JSON is valid YAML, and its quoting keeps user input from being read as YAML syntax.
         // The keys are here as well as in the user data, where a `#cloud-config` of the user would replace them.
-        json!({ "instance-id": self.instance, "local-hostname": name, "public-keys": self.ssh_keys })
+        json!({ "instance-id": self.seed_instance(), "local-hostname": name, "public-keys": self.ssh_keys })
             .to_string()
     }
 
@@ -147,6 +147,10 @@ impl CloudInit {
         }
         if updates_network {
             config["updates"] = json!({ "network": { "when": ["boot-new-instance", "boot"] } });
+        }
+        // cloud-init would lock the password that the user data has set.
+        if self.once().user_data == SetupStep::Skipped {
+            config["user"]["lock_passwd"] = json!(false);
         }
         if self.once().host_keys == SetupStep::Skipped {
             config["ssh_deletekeys"] = json!(false);

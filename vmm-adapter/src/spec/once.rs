@@ -59,12 +59,12 @@ impl CloudInit {
         self.revoke_after(before);
         let (has_new_data, has_new_id) = (
             self.user_data != before.user_data,
-            self.instance != before.instance,
+            self.seed_instance() != before.seed_instance(),
         );
         // A file may still have the record from before the first start.
-        let given = self.once.filter(|_| has_new_data || has_new_id);
+        let given = self.once.filter(|_| self.instance != before.instance);
         let mut once = given.unwrap_or(before.once());
-        if has_new_data && given.is_none_or(|given| given.user_data == SetupStep::Done) {
+        if has_new_data {
             once.user_data = SetupStep::Due;
         }
         if has_new_id {
@@ -83,6 +83,7 @@ impl CloudInit {
         self.record(once);
         // Without a record, a cluster would take the copy for a guest that has never run.
         (self.instance, self.once) = (instance, Some(self.once()));
+        self.revoked.instance = None;
     }
 
     /// Records that the guest is being started.
@@ -153,6 +154,10 @@ mod tests {
             after.once.get_or_insert_default().user_data = SetupStep::Due
         });
         assert_eq!(effects(&again), (true, false));
+        let skipping = with_new_id(&started(), |_| {});
+        assert!(skipping.user_data_file(false).contains(r#""lock_passwd":false"#));
+        let edited = with_new_id(&skipping, |after| after.user_data = Some("mkfs /dev/vdc".into()));
+        assert_eq!(effects(&edited), (true, false));
     }
 
     #[test]

@@ -19,6 +19,9 @@ pub struct Revoked {
     /// Users. Their passwords are locked, and they lose the keys of the settings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
+    /// The instance id that the guest gets, if a key or user was replaced without a new one. cloud-init would not add their successors.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
 }
 
 /// Whether a text is the end of a key. A shell gets it unquoted.
@@ -55,9 +58,7 @@ impl Revoked {
                 "is not a list that Unibody wrote; leave it out",
             ));
         }
-        self.users
-            .iter()
-            .try_for_each(|user| check_name("cloud_init.revoked", user))
+        (self.users.iter().chain(&self.instance)).try_for_each(|name| check_name("cloud_init.revoked", name))
     }
 }
 
@@ -70,6 +71,11 @@ impl CloudInit {
         self.user.as_deref().unwrap_or(USER).to_owned()
     }
 
+    /// The instance id on the seed disk.
+    pub(super) fn seed_instance(&self) -> &str {
+        self.revoked.instance.as_deref().unwrap_or(&self.instance)
+    }
+
     /// Records the keys and the user of `before` that these settings lack.
     pub(super) fn revoke_after(&mut self, before: &CloudInit) {
         let (had, given) = (before.revoked.clone(), std::mem::take(&mut self.revoked));
@@ -77,20 +83,29 @@ impl CloudInit {
         let users = [had.users, given.users, vec![before.login()]]
             .into_iter()
             .flatten();
+        let (keys, users) = (without(keys, &self.tails()), without(users, &[self.login()]));
+        let instance = if self.instance != before.instance {
+            None
+        } else if keys != before.revoked.keys || users != before.revoked.users {
+            Some(CloudInit::new_instance())
+        } else {
+            had.instance
+        };
         self.revoked = Revoked {
-            keys: without(keys, &self.tails()),
-            users: without(users, &[self.login()]),
+            keys,
+            users,
+            instance,
         };
     }
 
     /// A script that cloud-init runs early in each boot. It acts once, so that it does not undo later work inside the guest.
     pub(super) fn revoking_script(&self) -> Option<String> {
-        let Revoked { keys, users } = &self.revoked;
+        let Revoked { keys, users, .. } = &self.revoked;
         if keys.is_empty() && users.is_empty() {
             return None;
         }
         let (instance, keys, users, own) = (
-            &self.instance,
+            self.seed_instance(),
             keys.join(" "),
             users.join(" "),
             self.tails().join(" "),
@@ -145,6 +160,22 @@ mod tests {
         after.follow(Some(before));
         after.check().unwrap();
         after
+    }
+
+    #[test]
+    fn a_key_that_is_replaced_without_a_new_instance_id_gets_one() {
+        let mut first = after(&CloudInit::default(), "vm", &["ann"]);
+        first.user_data = Some("mkfs".into());
+        let file = CloudInit {
+            ssh_keys: vec![key("ben")],
+            ..first.clone()
+        };
+        let (mut second, mut again) = (file.clone(), file);
+        second.follow(Some(&first));
+        again.follow(Some(&second));
+        assert_ne!(second.seed_instance(), first.seed_instance());
+        assert_eq!(again, second, "the same file changes nothing");
+        assert!(!again.user_data_file(false).contains("mkfs"));
     }
 
     #[test]
