@@ -75,8 +75,10 @@ impl Keys {
         format!("token.{name}.{}.{}", draw(), self.public)
     }
 
-    pub(crate) fn session(&self, name: &str, user: &User, until: u64) -> String {
-        self.sign(&format!("session.{name}.{:.16}.{until}", draw()), user.epoch)
+    /// A logout ends all sessions with one id. Without an id, the session gets a new one.
+    pub(crate) fn session(&self, name: &str, user: &User, id: Option<String>, until: u64) -> String {
+        let id = id.unwrap_or_else(|| format!("{:.16}", draw()));
+        self.sign(&format!("session.{name}.{id}.{until}"), user.epoch)
     }
 
     /// `number` is that of the task, since a later task may have the same id.
@@ -163,7 +165,7 @@ mod tests {
         let (keys, mut state) = (Keys::new("api", [1; 32]), State::default());
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         change(&mut state, add());
-        let session = keys.session("a.b", &state.access.users["a.b"], 100);
+        let session = keys.session("a.b", &state.access.users["a.b"], None, 100);
         (keys, state, session)
     }
 

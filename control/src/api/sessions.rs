@@ -1,6 +1,8 @@
 //! Logs users in and out, and lets them change their own password and one-time codes.
 //!
 //! A login needs no majority, so the web console also shows a cluster that has none.
+//!
+//! A browser keeps one session, and shows it when it logs in again. No session that it has replaced outlives its logout.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::extract::{ConnectInfo, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use tokio::sync::Semaphore;
 use unibody_client::access::{Acceptance, Login, NewPassword, NewTotp, Session, UserSummary};
@@ -16,6 +18,7 @@ use unibody_state::{
     AccessCommand, Command, FORMAT_WITH_USERS, NAME_BYTES_MAX, Proof, Secret, User, UserChange,
 };
 
+use super::admit::bearer;
 use super::extract::JsonBody;
 use super::{Api, Done, Reply};
 use crate::access::throttle::Throttle;
@@ -26,8 +29,8 @@ use crate::failure::{Failure, bad_request, conflict, unavailable};
 
 /// The hashes of passwords that the process computes at a time.
 static HASHING: Semaphore = Semaphore::const_new(2);
-/// How long a login waits for the other nodes to learn that its one-time code is used.
-const CODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a login waits for the other nodes to learn that its one-time code is used, or that a session has ended.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a node remembers of logins.
 #[derive(Default)]
@@ -81,12 +84,41 @@ fn user(api: &Api, name: &str) -> Option<User> {
     api.cluster.view().state.access.users.get(name).cloned()
 }
 
-fn session(api: &Api, name: &str, user: &User) -> Json<Session> {
+/// A session of a user. Sessions with the same `id` end together.
+fn session(api: &Api, name: &str, user: &User, id: Option<String>) -> Json<Session> {
     let until = now() + SESSION_SECONDS;
     Json(Session {
-        token: Secret(api.keys.get().session(name, user, until)),
+        token: Secret(api.keys.get().session(name, user, id, until)),
         until,
     })
+}
+
+/// Ends the sessions with an id. The latest of them may have begun just now, on a node whose clock is ahead.
+fn end_sessions(name: &str, id: String, until: u64) -> Command {
+    let now = now();
+    change(
+        name,
+        UserChange::LogOut {
+            session: id,
+            until: until.max(now + 2 * SESSION_SECONDS),
+            now,
+        },
+    )
+}
+
+/// Deals with the session that a login of `name` replaces. Returns its id if it is of that user, and ends that of another.
+async fn take_over(api: &Api, name: &str, headers: &HeaderMap) -> Option<String> {
+    let who = api.keys.get().identify(&api.cluster.view().state, bearer(headers), now())?;
+    let Credential::Session { id, until } = who.credential else {
+        return None;
+    };
+    if who.user == name {
+        return Some(id);
+    }
+    // Without a majority nothing can be revoked, and the login must still work.
+    let ended = api.propose_raw(end_sessions(&who.user, id, until));
+    tokio::time::timeout(COMMIT_TIMEOUT, ended).await.ok();
+    None
 }
 
 fn admit(api: &Api, name: &str, from: IpAddr, what: &str) {
@@ -106,14 +138,17 @@ async fn use_code(api: &Api, name: &str, step: u64) -> bool {
         std::mem::replace(last, step.max(*last))
     };
     let used = api.propose_raw(change(name, UserChange::UseCode(step)));
-    before < step && !matches!(tokio::time::timeout(CODE_TIMEOUT, used).await, Ok(Ok(Err(_))))
+    before < step && !matches!(tokio::time::timeout(COMMIT_TIMEOUT, used).await, Ok(Ok(Err(_))))
 }
 
 /// Logs a user in for 12 hours. The status 428 says that a one-time code is needed too.
+///
+/// If the request has a session of this user as its token, a logout ends both. One of another user ends now.
 #[utoipa::path(post, path = "/v1/session", request_body = Login, security(()), responses((status = 200, body = Session)))]
 pub(super) async fn log_in(
     State(api): State<Api>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
     JsonBody(Login { name, password, code }): JsonBody<Login>,
 ) -> Reply<Session> {
     check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
@@ -151,7 +186,8 @@ pub(super) async fn log_in(
         }
     }
     admit(&api, &name, from, "log in");
-    Ok(session(&api, &name, &user))
+    let id = take_over(&api, &name, &headers).await;
+    Ok(session(&api, &name, &user, id))
 }
 
 /// Sets a password, which ends all sessions of the user. Returns a new one.
@@ -166,6 +202,7 @@ async fn set_password(api: &Api, name: &str, before: &User, password: Secret) ->
         api,
         name,
         &user.ok_or_else(|| conflict("the user was changed meanwhile: ask an admin"))?,
+        None,
     ))
 }
 
@@ -174,6 +211,7 @@ async fn set_password(api: &Api, name: &str, before: &User, password: Secret) ->
 pub(super) async fn accept_invitation(
     State(api): State<Api>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
     JsonBody(Acceptance { invitation, password }): JsonBody<Acceptance>,
 ) -> Reply<Session> {
     check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
@@ -195,6 +233,7 @@ pub(super) async fn accept_invitation(
     )
     .await?;
     admit(&api, name, peer.ip(), "accept an invitation");
+    take_over(&api, name, &headers).await;
     Ok(session)
 }
 
@@ -219,7 +258,7 @@ pub(super) async fn who_am_i(
     })
 }
 
-/// Ends the session that asks, on all nodes.
+/// Ends the session that asks, and those that it has replaced, on all nodes.
 #[utoipa::path(delete, path = "/v1/session", responses((status = 204)))]
 pub(super) async fn log_out(State(api): State<Api>, Extension(who): Extension<Identity>) -> Done {
     let Credential::Session { id, until } = who.credential else {
@@ -227,15 +266,7 @@ pub(super) async fn log_out(State(api): State<Api>, Extension(who): Extension<Id
             "a token has no session: `unibody token delete` revokes a named one",
         ));
     };
-    api.propose_no_content(change(
-        &who.user,
-        UserChange::LogOut {
-            session: id,
-            until,
-            now: now(),
-        },
-    ))
-    .await
+    api.propose_no_content(end_sessions(&who.user, id, until)).await
 }
 
 /// Changes one's own password. All sessions end, and the answer has a new one.

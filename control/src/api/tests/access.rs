@@ -318,6 +318,7 @@ fn a_session_follows_its_user_and_ends_with_its_streams() {
     let old = super::api(&node).keys.get().session(
         "admin",
         &node.cluster.view().state.access.users["admin"],
+        None,
         now() + SESSION_SECONDS - 301,
     );
     assert_eq!(
@@ -361,6 +362,24 @@ fn a_session_follows_its_user_and_ends_with_its_streams() {
     );
     assert!((0..20).any(|_| node.log_in("admin", PASSWORD, None).0 == 429));
     node.wait_for_event("admin", "log in");
+}
+
+#[test]
+fn a_logout_leaves_no_earlier_session_of_the_browser() {
+    let node = Node::start();
+    let log_in_over = |token: &str| {
+        let login = json!({ "name": "admin", "password": PASSWORD });
+        text(node.by(token, "POST /v1/session", login), "token")
+    };
+    let (of_another_browser, of_another_user) = (node.session_of("admin"), node.session_of("viewer"));
+    let first = log_in_over(&of_another_user);
+    let second = log_in_over(&first);
+    assert_eq!(node.status_for(&second, "DELETE /v1/session"), 204);
+    assert_eq!(
+        [&of_another_user, &first, &second, &of_another_browser].map(|token| node.status_for(token, "GET /v1/session")),
+        [401, 401, 401, 200]
+    );
+    assert_eq!(node.status_for(&log_in_over(&second), "GET /v1/session"), 200);
 }
 
 #[test]

@@ -30,7 +30,8 @@ export function startSession() {
 
 export async function logIn(body: Api['Login'] | Api['Acceptance']) {
   const path = 'invitation' in body ? '/v1/session/invitation' : '/v1/session';
-  setSession((await request<Api['Session']>('POST', path, body, { anonymous: true })).token);
+  // The node has to see the session that this login replaces, or that would outlive the logout.
+  setSession((await request<Api['Session']>('POST', path, body, { anonymous: !token.peek() })).token);
   farewell.value = '';
 }
 
