@@ -145,10 +145,7 @@ fn connect(plan: &Plan<'_>) -> Result<(Vec<Queue>, Vec<Lane>)> {
                     lanes.push(Lane::new(stream, load, range, turn, lanes.len() as u64));
                 }
                 // Different contents make sure that the measurement does not run on shared zero pages.
-                let bytes = client.memory(memory, lens[stream]).iter_mut();
-                bytes
-                    .enumerate()
-                    .for_each(|(i, byte)| *byte = (i * 31 + tag) as u8);
+                super::content::fill(client.memory(memory, lens[stream]), tag);
                 let lane = lanes.len() - 1;
                 lanes[lane].idle.insert(0, (queues.len(), tag));
                 flights.push(Flight {

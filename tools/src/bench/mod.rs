@@ -2,9 +2,10 @@
 //!
 //! * `details`: what a load has beyond a `Work`, from the flags or from a `job_file` with its `options` and `values`
 //! * `measure` runs loads: `turns` begins and ends them, a `lane` makes their requests at `addresses`; `report` prints
-//! * `volumes` finds them, and what their requests have waited for
+//! * `volumes` finds them, and what their requests have waited for; `content` tells whether they may be overwritten
 
 mod addresses;
+mod content;
 mod details;
 pub(crate) mod job_file;
 mod lane;
@@ -64,7 +65,7 @@ pub(crate) struct BenchArgs {
     /// --runtime for each of its five loads, and --size for each volume [default: 2G].
     #[arg(long, conflicts_with_all = [
         "volumes", "job", "rw", "rwmix", "bs", "iodepth", "queues", "rate", "ramp", "offset", "fill", "verify", "verify_only", "seed",
-        "core", "server_pid",
+        "core", "server_pid", "force",
     ])]
     cluster: bool,
     /// With --cluster: also write the result to this file, as a page.
@@ -116,6 +117,9 @@ pub(crate) struct BenchArgs {
     /// Read the whole range once and check every block.
     #[arg(long)]
     verify_only: bool,
+    /// Overwrite a volume even if it has data that no benchmark has written.
+    #[arg(long)]
+    force: bool,
     /// Seed for random addresses. It is also in the blocks: check with the same seed that was used for writing.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -237,7 +241,12 @@ fn run_file(args: &BenchArgs, path: &Path, out: Out) -> Result<(Vec<Finished>, V
     file.tell_differences();
     let stages = || file.jobs.chunk_by(|one, next| one.stage == next.stage);
     let writes = |job: &Job| job.work.pattern != Pattern::Read && !job.details.is_null;
-    let volumes = Volumes::find(&args.volumes, &args.node, file.jobs.iter().any(writes))?;
+    let volumes = Volumes::find(
+        &args.volumes,
+        &args.node,
+        file.jobs.iter().any(writes),
+        args.force,
+    )?;
     let plan = |stage| args.plan(&volumes, copies(stage).map(|(_, load)| load).collect());
     for stage in stages().skip(1) {
         measure::check(&plan(stage)).with_context(|| format!("nothing was run: job {}", stage[0].name))?;
@@ -312,7 +321,12 @@ pub(crate) fn run(args: BenchArgs, out: Out) -> Result<()> {
                 work: args.work(),
                 ..Load::default()
             };
-            let volumes = Volumes::find(&args.volumes, &args.node, load.work.pattern != Pattern::Read)?;
+            let volumes = Volumes::find(
+                &args.volumes,
+                &args.node,
+                load.work.pattern != Pattern::Read,
+                args.force,
+            )?;
             let plan = args.plan(&volumes, vec![load]);
             let (mut reports, waits) = volumes
                 .explain(|| measure(&plan, &mut Turns::new(Instant::now()), Bar::new("bench", out)))?;

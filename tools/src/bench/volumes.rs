@@ -87,8 +87,9 @@ fn names_of(target: &Target, sockets: &[PathBuf]) -> Result<Vec<String>> {
 }
 
 impl Volumes {
-    /// An argument is the name of a volume if it can be one, and no socket has that path.
-    pub(super) fn find(arguments: &[PathBuf], node: &NodeArgs, writes: bool) -> Result<Self> {
+    /// An argument is the name of a volume if it can be one, and no socket has that path. A load that `writes` gets only
+    /// volumes without other data, unless it has `force`.
+    pub(super) fn find(arguments: &[PathBuf], node: &NodeArgs, writes: bool, force: bool) -> Result<Self> {
         let socket = |argument: &PathBuf| {
             let is_socket = argument
                 .metadata()
@@ -101,6 +102,11 @@ impl Volumes {
             }
         };
         let sockets: Vec<_> = arguments.iter().map(socket).collect::<Result<_>>()?;
+        if writes && !force {
+            sockets
+                .iter()
+                .try_for_each(|socket| super::content::check_is_scratch(socket))?;
+        }
         let (target, wanted) = (node.target(), sockets.clone());
         let known =
             in_time(move || target.and_then(|target| Ok((target.clone(), names_of(&target, &wanted)?))));

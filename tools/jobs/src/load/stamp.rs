@@ -3,11 +3,33 @@
 
 /// Size of a block, bytes.
 pub const BLOCK: usize = 4096;
+/// The difference of two words of a block before they are mixed.
+const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
+}
+
+/// The inverse of [`mix`].
+fn unmix(mut x: u64) -> u64 {
+    x = (x ^ (x >> 31) ^ (x >> 62)).wrapping_mul(0x3196_42b2_d24d_8ec3);
+    x = (x ^ (x >> 27) ^ (x >> 54)).wrapping_mul(0x96de_1b17_3f11_9089);
+    x ^ (x >> 30) ^ (x >> 60)
+}
+
+/// Whether these are the bytes from `offset` on of a block that was filled for this address, with any seed.
+pub fn is_part(bytes: &[u8], address: u64, offset: usize) -> bool {
+    let words = Vec::from_iter(bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)));
+    match words[..] {
+        [_, sequence, seed, ..] if offset == 0 => {
+            let mut expected = [0; BLOCK];
+            fill(&mut expected, address, sequence, seed);
+            expected.starts_with(bytes)
+        }
+        _ => (words.array_windows()).all(|[a, b]| unmix(*a).wrapping_add(STEP) == unmix(*b)),
+    }
 }
 
 /// Fills one block.
@@ -19,7 +41,7 @@ pub fn fill(block: &mut [u8], address: u64, sequence: u64, seed: u64) {
             1 => sequence,
             2 => seed,
             _ => {
-                word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
+                word = word.wrapping_add(STEP);
                 mix(word)
             }
         };
