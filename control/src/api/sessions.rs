@@ -108,7 +108,10 @@ fn end_sessions(name: &str, id: String, until: u64) -> Command {
 
 /// Deals with the session that a login of `name` replaces. Returns its id if it is of that user, and ends that of another.
 async fn take_over(api: &Api, name: &str, headers: &HeaderMap) -> Option<String> {
-    let who = api.keys.get().identify(&api.cluster.view().state, bearer(headers), now())?;
+    let who = api
+        .keys
+        .get()
+        .identify(&api.cluster.view().state, bearer(headers), now())?;
     let Credential::Session { id, until } = who.credential else {
         return None;
     };

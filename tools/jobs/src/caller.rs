@@ -62,6 +62,7 @@ impl Event {
 pub struct Caller {
     cancel: Arc<AtomicBool>,
     sink: Arc<dyn Fn(Event) + Send + Sync>,
+    is_forcing: bool,
 }
 
 impl Default for Caller {
@@ -77,7 +78,27 @@ impl Caller {
         Caller {
             cancel,
             sink: Arc::new(sink),
+            is_forcing: false,
         }
+    }
+
+    /// The same caller, who has given `--force` or not. With it, a job takes input that seems to be old, cut off or broken.
+    #[must_use]
+    pub fn forcing(&self, is_forcing: bool) -> Self {
+        Caller {
+            is_forcing,
+            ..self.clone()
+        }
+    }
+
+    /// Refuses input that is probably wrong, unless the caller forces it. `remedy` is what to do about it.
+    pub(crate) fn doubt(&self, why: &str, remedy: &str) -> Result<()> {
+        ensure!(
+            self.is_forcing,
+            "{why}: {remedy}, or take it as it is with --force"
+        );
+        self.warn(why.to_owned());
+        Ok(())
     }
 
     /// Passes an event on.

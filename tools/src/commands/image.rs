@@ -34,6 +34,9 @@ enum ImageCommand {
         /// The image's format [default: from the file extension].
         #[arg(long, value_parser = flags::format())]
         format: Option<Format>,
+        /// Import it even if it seems to be cut off, in use, or older than a snapshot beside it.
+        #[arg(long)]
+        force: bool,
         /// Number of copies of the image and of its clones, 1 to 3 [default: see `cluster show`].
         #[arg(long = "copies", alias = "mirror", value_name = "N")]
         mirror: Option<u32>,
@@ -58,6 +61,7 @@ pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
             name,
             from,
             format,
+            force,
             mirror,
             detach,
         } => {
@@ -69,7 +73,7 @@ pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
                     mirror,
                     ..CreateVolume::default()
                 };
-                return super::volume::import_as_task(client, job, true, detach, out);
+                return super::volume::import_as_task(client, job, true, force, detach, out);
             }
             let job = CreateImage {
                 name,
@@ -77,7 +81,7 @@ pub(crate) fn run(args: ImageArgs, out: Out) -> Result<()> {
                 format,
                 mirror,
             };
-            out.done("", &json!(job.run(&target, &out.caller())?))
+            out.done("", &json!(job.run(&target, &out.caller().forcing(force))?))
         }
         ImageCommand::List => {
             let images: Vec<_> = images()?.collect();

@@ -173,6 +173,9 @@ pub(crate) struct CreateArgs {
     /// The image's format [default: from the file extension].
     #[arg(long, value_parser = flags::format(), requires = "from")]
     format: Option<Format>,
+    /// Import the image even if it seems to be cut off, in use, or older than a snapshot beside it.
+    #[arg(long, requires = "from")]
+    force: bool,
     /// Number of copies of all data, 1 to 3 [default: 2, or the cluster's code].
     #[arg(long = "copies", alias = "mirror", value_name = "N")]
     mirror: Option<u32>,
@@ -314,9 +317,12 @@ fn create(args: CreateArgs, out: Out) -> Result<()> {
     if job.from.is_some()
         && let Some(client) = args.detach.cluster(&args.node)?
     {
-        return import_as_task(client, job, false, args.detach, out);
+        return import_as_task(client, job, false, args.force, args.detach, out);
     }
-    out.done("", &json!(job.run(&args.node.target()?, &out.caller())?))
+    out.done(
+        "",
+        &json!(job.run(&args.node.target()?, &out.caller().forcing(args.force))?),
+    )
 }
 
 /// Has a node import a volume or an image.
@@ -324,12 +330,13 @@ pub(super) fn import_as_task(
     mut client: Client,
     job: CreateVolume,
     image: bool,
+    force: bool,
     detach: DetachArgs,
     out: Out,
 ) -> Result<()> {
     job.check(true, &Target::from(&client))?;
-    let (begun, caller) = (Instant::now(), out.caller());
-    let mut files = Files::new(&client, &json!([job, image]).to_string());
+    let (begun, caller) = (Instant::now(), out.caller().forcing(force));
+    let mut files = Files::new(&client, &json!([job, image, force]).to_string());
     let work = Work::Import(Importing {
         name: job.name,
         from: files.add(&job.from.unwrap_or_default(), job.format, &caller)?,
@@ -341,6 +348,7 @@ pub(super) fn import_as_task(
         stripe_width: job.stripe_width,
         stripe_unit: job.stripe_unit,
         near: job.near,
+        force,
     });
     let Some(created) = detach.run(&mut client, &work, &files, &caller, out)? else {
         return Ok(());

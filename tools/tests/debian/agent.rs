@@ -35,7 +35,10 @@ fn start(debian: &Debian, net: Net) -> Cluster {
     cluster.share_repository(&cluster);
     cluster.shell("printf 'name: db\nmemory: 384\nscsi0: a\nnet0: e1000e,bridge=lan' >1.conf");
     let disk = format!("--disk=scsi0={}", debian.image().display());
-    cluster.run(1, &["vm", "import", &cluster.str("1.conf"), &disk]);
+    cluster.run(
+        1,
+        &["vm", "import", &cluster.str("1.conf"), &disk, "--map-network=lan"],
+    );
     cluster.start_vm(2, "db").unwrap();
     cluster.wait_for_boot(2, "db");
     cluster.in_guest("db", HOOK);

@@ -45,6 +45,7 @@ fn an_import_brings_all_disks_or_leaves_nothing() {
             .unwrap()
             .contains("the disk virtio1")
     );
+    cluster.refuses(1, &["vm", "import", &cluster.str("erp.ova")], "--map-network");
     cluster.wait(1, "nothing is left", |status| {
         status["volumes"] == json!([]) && status["vms"] == json!([])
     });
@@ -77,6 +78,7 @@ fn an_import_brings_all_disks_or_leaves_nothing() {
     for (line, why) in [
         ("vm import erp.ova --network=none", "already"),
         ("vm import erp.ova --name=b --network=absent", "absent"),
+        ("vm import erp.ova --name=b", "--map-network"),
         (
             "vm create b --image=big.qcow2 --disk=20G --no-cloud-init --network=none",
             "32 GiB",
@@ -168,7 +170,9 @@ fn a_dry_run_says_what_the_import_does_and_an_unpacked_ovf_is_its_ova() {
         ("vmware.ova --new-macs", None),
     ] {
         let mut command = program();
-        command.args(["vm", "import", "--dry-run"]).args(line.split(' '));
+        command
+            .args(["vm", "import", "--dry-run", "--map-network=default"])
+            .args(line.split(' '));
         command
             .current_dir(cluster.str(""))
             .env("UNIBODY_API", cluster.address(1));

@@ -61,6 +61,9 @@ pub struct VmCreation {
     /// Whether to start it.
     #[serde(default)]
     pub start: bool,
+    /// Take its images and user data even if they seem to be cut off or broken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// A new volume or image with the content of a file.
@@ -89,6 +92,9 @@ pub struct Importing {
     pub stripe_unit: Option<u64>,
     /// The node that will use it.
     pub near: Option<String>,
+    /// Take the file even if it seems to be cut off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// How the VM of another hypervisor becomes one of this cluster.
@@ -97,7 +103,7 @@ pub struct Importing {
 pub struct ImportChoices {
     /// Its name. Without it, the one it had.
     pub name: Option<String>,
-    /// The network of the cluster, or `none`, for each of its networks. The key `*` stands for all others.
+    /// The network of the cluster, or `none`, for each of its networks. None may be left out. The key `*` stands for all others.
     #[serde(default)]
     pub networks: BTreeMap<String, String>,
     /// Let the cluster choose its MACs. Only admins can keep them.
@@ -119,6 +125,9 @@ pub struct VmImporting {
     /// What to change.
     #[serde(default)]
     pub choices: ImportChoices,
+    /// Take its disks even if they seem to be cut off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// What to do with each of several VMs.

@@ -110,8 +110,17 @@ pub(in crate::api) async fn preview_import(
         new_macs: who.role < Role::Admin,
         ..ImportChoices::default()
     };
-    run(&api, Work::ImportVm(VmImporting { from, choices }), &head, false)
-        .await?
-        .map(Json)
-        .map_err(bad_request)
+    run(
+        &api,
+        Work::ImportVm(VmImporting {
+            from,
+            choices,
+            force: false,
+        }),
+        &head,
+        false,
+    )
+    .await?
+    .map(Json)
+    .map_err(bad_request)
 }

@@ -376,7 +376,8 @@ fn a_logout_leaves_no_earlier_session_of_the_browser() {
     let second = log_in_over(&first);
     assert_eq!(node.status_for(&second, "DELETE /v1/session"), 204);
     assert_eq!(
-        [&of_another_user, &first, &second, &of_another_browser].map(|token| node.status_for(token, "GET /v1/session")),
+        [&of_another_user, &first, &second, &of_another_browser]
+            .map(|token| node.status_for(token, "GET /v1/session")),
         [401, 401, 401, 200]
     );
     assert_eq!(node.status_for(&log_in_over(&second), "GET /v1/session"), 200);

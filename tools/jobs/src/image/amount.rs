@@ -54,7 +54,7 @@ fn mapped(file: &Stored, caller: &Caller) -> Result<Amount> {
             }
         })
     })?;
-    // Its data may be in other files, and some programs compress zeros into it.
+    // Some programs compress zeros into it.
     if file.format == Format::Vmdk {
         return Ok(Amount {
             least: 0,

@@ -1,7 +1,8 @@
 //! The programs that download and unpack an image.
 //!
-//! In a task they are confined, because they read what a user without rights on the node has sent: they have no environment
-//! but `PATH`, 1 GiB of memory, and can write no file. Under root they run with an id that nothing else has.
+//! Images are untrusted, so all programs that parse one are confined: they have no environment but `PATH`, 1 GiB of memory,
+//! and can write no file. Under root they run with an id that nothing else has. Only the `curl` of a command is not confined,
+//! because it needs the user's proxy, certificates and logins.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -35,7 +36,7 @@ pub(super) fn command(program: &str, is_confined: bool) -> Result<Command> {
         return Ok(command);
     }
     for needed in ["prlimit", program] {
-        ensure!(is_installed(needed), "the task's node has no {needed}");
+        ensure!(is_installed(needed), "{needed} is not installed");
     }
     // Children inherit this, so a set-user-ID program gives them nothing.
     rustix::thread::set_no_new_privs(true)?;
@@ -106,30 +107,30 @@ pub(super) fn failure(program: &str, status: ExitStatus, said: &str) -> String {
 }
 
 /// All that feeds a pipe.
+#[derive(Default)]
 pub(super) struct Children {
-    is_confined: bool,
-    /// Their messages are collected, and not shown.
-    is_quiet: bool,
     running: Vec<Running>,
     feeder: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl Children {
-    pub(super) fn new(is_confined: bool) -> Self {
-        Children {
-            is_confined,
-            is_quiet: is_confined,
-            running: Vec::new(),
-            feeder: None,
-        }
+    /// Starts a confined program that reads `input`. Returns its standard output.
+    pub(super) fn run(&mut self, program: &'static str, args: &[&str], input: Stdio) -> Result<OwnedFd> {
+        self.start(program, args, input, true)
     }
 
-    /// Starts a program that reads `input`. Returns its standard output.
-    pub(super) fn run(&mut self, program: &'static str, args: &[&str], input: Stdio) -> Result<OwnedFd> {
+    /// The same for a program that may not be confined. Then its messages are shown, and not collected.
+    pub(super) fn start(
+        &mut self,
+        program: &'static str,
+        args: &[&str],
+        input: Stdio,
+        is_confined: bool,
+    ) -> Result<OwnedFd> {
         let missing = || format!("{program} is needed for this image: install it");
-        let mut command = command(program, self.is_confined).with_context(missing)?;
+        let mut command = command(program, is_confined).with_context(missing)?;
         command.args(args).stdin(input).stdout(Stdio::piped());
-        if self.is_quiet {
+        if is_confined {
             command.stderr(Stdio::piped());
         }
         let mut child = command.spawn().with_context(missing)?;
@@ -144,13 +145,12 @@ impl Children {
 
     /// The content of a container as the input for a program.
     pub(super) fn feed(&mut self, container: Container) -> Result<OwnedFd> {
-        let part = match container {
-            Container::File { ref path, .. } => return Ok(std::fs::File::open(path)?.into()),
-            Container::Volume(part) => part,
-        };
+        if let Container::File { path, .. } = &container {
+            return Ok(std::fs::File::open(path)?.into());
+        }
         let (output, mut input) = io::pipe()?;
         self.feeder = Some(std::thread::spawn(move || {
-            let (mut from, mut piece) = (Cursor(&part, 0), vec![0; 1 << 20]);
+            let (mut from, mut piece) = (Cursor(container.bytes(), 0), vec![0; 1 << 20]);
             // A program that stops reading says why.
             while let got @ 1.. = from.read(&mut piece)?
                 && input.write_all(&piece[..got]).is_ok()
@@ -164,8 +164,6 @@ impl Children {
     pub(super) fn unpack(mut self, program: &'static str, packed: Vec<u8>, most: usize) -> Result<Vec<u8>> {
         let ((output, mut input), mut plain) = (io::pipe()?, Vec::new());
         std::thread::spawn(move || input.write_all(&packed));
-        // A program whose input is cut off complains.
-        self.is_quiet = true;
         std::fs::File::from(self.run(program, &["-dc"], output.into())?)
             .take(most as u64)
             .read_to_end(&mut plain)?;

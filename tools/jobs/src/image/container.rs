@@ -1,8 +1,9 @@
-//! What holds an image while it is read: a file, or in a task a part of a scratch volume.
+//! What holds an image while it is read: a file, the files of a VMDK, or in a task a part of a scratch volume.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,7 +11,12 @@ use anyhow::{Context, Result};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::bytes::Bytes;
+use super::content::read_at;
+use super::copy::SECTOR;
 use super::quarantine::{Growing, Part, Quarantine};
+use super::vmdk::Extents;
+use crate::caller::Caller;
+use crate::nbd;
 use crate::volume_io::zeros;
 
 const NO_ROOM: &str = "there is no room for the image: set TMPDIR to a directory with more space";
@@ -24,6 +30,8 @@ pub(super) enum Container {
         _temporary: Option<Arc<TempPath>>,
     },
     Volume(Part),
+    /// The raw disk that the files of a VMDK make up.
+    Extents(Arc<Extents>),
 }
 
 impl Container {
@@ -39,7 +47,18 @@ impl Container {
         match self {
             Container::File { file, .. } => &**file,
             Container::Volume(part) => part,
+            Container::Extents(extents) => &**extents,
         }
+    }
+
+    /// Serves it read-only to one client of NBD, until that hangs up.
+    pub(super) fn serve(&self, client: &UnixStream, caller: &Caller) -> Result<()> {
+        if let Container::Volume(part) = self {
+            return part.serve(client, caller);
+        }
+        let (bytes, size) = (self.bytes(), self.bytes().size()?.next_multiple_of(SECTOR as u64));
+        let read = |at, to: &mut [u8]| read_at(bytes, to, at).map(|got| to[got..].fill(0)).is_ok();
+        Ok(nbd::serve_reads(client, size, caller, read)?)
     }
 }
 

@@ -115,9 +115,12 @@ pub(super) fn choose(
             .as_deref()
             .or(other.and_then(|what| what.split(':').next()))
         {
-            caller.warn(format!(
-                "{name} begins like {what}, and is imported byte for byte anyway"
-            ));
+            match reading.is_cdrom {
+                true => caller.doubt(&format!("{name} begins like {what}"), "give an ISO image")?,
+                false => caller.warn(format!(
+                    "{name} begins like {what}, and is imported byte for byte"
+                )),
+            }
         }
         return Ok(Format::Raw);
     }

@@ -41,7 +41,13 @@ pub(super) trait Source: Read {
     }
 }
 
-impl Source for super::bytes::Cursor<'_> {}
+impl Source for super::bytes::Cursor<'_> {
+    fn data_from(&mut self, at: u64) -> Result<Option<u64>> {
+        let data = self.0.next_data(at).map(|data| at.max(data - data % UNIT as u64));
+        self.1 = data.unwrap_or(at);
+        Ok(data)
+    }
+}
 
 impl Source for File {
     fn data_from(&mut self, at: u64) -> Result<Option<u64>> {

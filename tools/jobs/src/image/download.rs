@@ -37,7 +37,7 @@ const REDIRECTED: i32 = 47;
 const REDIRECTS_MAX: usize = 5;
 
 /// Starts `curl` with the URL on its input, where `ps` does not show it.
-fn curl(children: &mut Children, options: &[&str], url: &str) -> Result<OwnedFd> {
+fn curl(children: &mut Children, options: &[&str], url: &str, is_confined: bool) -> Result<OwnedFd> {
     ensure!(
         !url.contains(char::is_control),
         "the URL has a control character: remove it"
@@ -45,7 +45,12 @@ fn curl(children: &mut Children, options: &[&str], url: &str) -> Result<OwnedFd>
     // A long URL would not fit into a pipe.
     let input = File::from(memfd_create("url", MemfdFlags::CLOEXEC)?);
     input.write_all_at(curl_option("url", url).as_bytes(), 0)?;
-    children.run("curl", &[options, &["--config", "-"]].concat(), input.into())
+    children.start(
+        "curl",
+        &[options, &["--config", "-"]].concat(),
+        input.into(),
+        is_confined,
+    )
 }
 
 /// Begins a download. Returns the pipe with its bytes.
@@ -57,7 +62,7 @@ pub(super) fn fetch(
 ) -> Result<OwnedFd> {
     let Some(guard) = quarantine.and_then(|quarantine| quarantine.guard.as_ref()) else {
         let first = quarantine.map_or(&[][..], |_| &IN_TASK);
-        return curl(children, &[first, &QUIET].concat(), url);
+        return curl(children, &[first, &QUIET].concat(), url, quarantine.is_some());
     };
     let mut url = url.to_owned();
     for _ in 0..=REDIRECTS_MAX {
@@ -67,6 +72,7 @@ pub(super) fn fetch(
             children,
             &[&IN_TASK[..], &QUIET, &ONE_STEP, &pinned].concat(),
             &url,
+            true,
         )?;
         caller.await_input(&pipe)?;
         if rustix::io::ioctl_fionread(&pipe)? > 0 {

@@ -48,7 +48,7 @@ fn unpack(file: &str, head: &[u8]) -> Result<Option<(String, Vec<u8>)>> {
     let (name, Some(program)) = plain_name(file, false) else {
         return Ok(Some((file.to_owned(), head.to_vec())));
     };
-    let plain = Children::new(true).unpack(program, head.to_vec(), HEAD_BYTES)?;
+    let plain = Children::default().unpack(program, head.to_vec(), HEAD_BYTES)?;
     Ok((plain.len() >= super::whole::HEAD).then_some((name, plain)))
 }
 
@@ -114,22 +114,29 @@ fn disk_size(format: Format, head: &[u8]) -> Option<u64> {
 }
 
 /// Refuses the upload of a disk for a volume of this size.
-pub(crate) fn check(upload: &Upload, asked: Option<Format>, volume: Option<u64>, head: &[u8]) -> Result<()> {
+pub(crate) fn check(
+    upload: &Upload,
+    asked: Option<Format>,
+    volume: Option<u64>,
+    head: &[u8],
+    caller: &Caller,
+) -> Result<()> {
     let (file, choice) = split_choice(&upload.file, false, asked);
     let Some((name, head)) = unpack(file, head)? else {
         return Ok(());
     };
-    // The task gives the warnings.
-    let caller = Caller::default();
     let format = content::choose(
         Reading::with(asked),
         Format::of_input(&name),
         &name,
         &head[..head.len().min(content::HEAD)],
-        &caller,
+        caller,
     )?;
     match format {
-        Format::Raw if name == file => check_fits(file, upload.size, volume)?,
+        Format::Raw if name == file => {
+            check_fits(file, upload.size, volume)?;
+            super::whole::check(&head, upload.size, file, caller)?;
+        }
         Format::Vmdk if content::is_descriptor(&head) => bail!("{name} {SEVERAL_FILES}"),
         Format::Ova if choice.is_some() => return Ok(()),
         Format::Ova if description_in(&head).is_some_and(|ovf| ova::count_disks(&ovf) > 1) => {

@@ -10,12 +10,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::fs::{Mode, OFlags};
 use rustix::io::{FdFlags, fcntl_setfd};
 use serde_json::json;
-use tempfile::TempDir;
 use unibody_client::tasks::Upload;
-use unibody_client::text::whole_path;
 use unibody_client::url::Url;
 
 use super::bytes::Bytes;
@@ -27,8 +24,7 @@ use super::package::{Disk, Package};
 use super::quarantine::Quarantine;
 use super::reading::{Depth, Reading, Unread};
 use super::url::is_url;
-use super::whole::Span;
-use super::{content, encryption, fill, ova, qemu_img, vmdk};
+use super::{content, current, encryption, fill, ova, qemu_img, vmdk};
 use crate::caller::{Caller, NOTICED, is_readable};
 use crate::nbd;
 
@@ -82,41 +78,24 @@ pub(super) struct Stored {
     pub(super) format: Format,
     /// A raw image has the whole file.
     pub(super) place: Place,
-    /// Where its data is.
-    pub(super) spans: Vec<Span>,
-    /// Temporary files. They are deleted when the image is dropped.
-    _dir: Option<TempDir>,
 }
 
 impl Stored {
-    /// Calls `run` with a command for `qemu-img`, and the argument with which that can open the image once.
+    /// Calls `run` with a command for a confined `qemu-img`, and the argument with which that can open the image once.
+    /// It reads through NBD, since its user may not open the file.
     pub(super) fn with_qemu_img<T>(
         &self,
         caller: &Caller,
         run: impl FnOnce(Command, &str) -> Result<T>,
     ) -> Result<T> {
-        let source = |file| content::source(file, self.container.bytes(), self.format, &self.place);
-        let part = match &self.container {
-            Container::Volume(part) => part,
-            Container::File { path, file, .. } => {
-                let driver = if file.metadata()?.file_type().is_block_device() {
-                    "host_device"
-                } else {
-                    "file"
-                };
-                return run(
-                    qemu_img(false)?,
-                    &source(json!({ "driver": driver, "filename": whole_path(path)? }))?,
-                );
-            }
-        };
         let (command, (ours, theirs)) = (qemu_img(true)?, UnixStream::pair()?);
-        // Clear close-on-exec so that `qemu-img` inherits the socket. A task starts no other program meanwhile.
+        // Clear close-on-exec so that `qemu-img` inherits the socket. A job starts no other program meanwhile.
         fcntl_setfd(&theirs, FdFlags::empty())?;
         let server = json!({ "type": "fd", "str": theirs.as_raw_fd().to_string() });
-        let source = source(json!({ "driver": "nbd", "server": server }))?;
+        let file = json!({ "driver": "nbd", "server": server });
+        let source = content::source(file, self.container.bytes(), self.format, &self.place)?;
         std::thread::scope(|scope| {
-            let server = scope.spawn(move || part.serve(&ours, caller));
+            let server = scope.spawn(move || self.container.serve(&ours, caller));
             let outcome = run(command, &source);
             drop(theirs);
             match server.join() {
@@ -248,7 +227,7 @@ pub(super) fn fetch(
         Origin::Url(..) => plain_name(&from.name(), true),
         _ => plain_name(name, is_url(name)),
     };
-    let mut children = Children::new(quarantine.is_some());
+    let mut children = Children::default();
     let mut pipe = match from {
         Origin::Upload(upload, offset, quarantine) => {
             ensure!(upload.size > 0, "{name} is empty");
@@ -286,6 +265,7 @@ pub(super) fn open(
     };
     if quarantine.is_none() && !is_url(name) {
         encryption::check_beside(&plain_name(name, false).0)?;
+        current::check(name, caller)?;
         // What is read from a pipe would be lost to the import.
         ensure!(is_whole || !is_pipe(name), Unread);
     }
@@ -330,20 +310,14 @@ pub(super) fn head_of(file: &dyn Bytes, at: u64) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Refuses what is neither a file nor a block device, and warns of a device that is in use.
-pub(super) fn check_kind(file: &File, name: &str, caller: &Caller) -> Result<FileType> {
+/// Refuses what is neither a file nor a block device.
+pub(super) fn check_kind(file: &File, name: &str) -> Result<FileType> {
     let kind = file.metadata()?.file_type();
     ensure!(!kind.is_dir(), "{name} is a directory");
     ensure!(
         kind.is_file() || kind.is_block_device(),
         "{name} is neither a file nor a block device"
     );
-    let open_alone = || rustix::fs::open(name, OFlags::RDONLY | OFlags::EXCL, Mode::empty());
-    if kind.is_block_device() && open_alone().is_err_and(|error| error == rustix::io::Errno::BUSY) {
-        caller.warn(format!(
-            "{name} is mounted or in use: if it is written meanwhile, its copy is not consistent"
-        ));
-    }
     Ok(kind)
 }
 
@@ -355,7 +329,7 @@ pub(super) fn file(
     caller: &Caller,
 ) -> Result<Stored> {
     let (path, file) = (Path::new(name), File::from(open_named(name)?));
-    let kind = check_kind(&file, name, caller)?;
+    let kind = check_kind(&file, name)?;
     let head = head_of(&file, 0).with_context(|| format!("{name} can not be read"))?;
     let named = Format::of_input(name)
         .or(reading.described)
@@ -372,13 +346,12 @@ pub(super) fn file(
             caller,
         );
     }
-    let (dir, spans) = vmdk::open(path).with_context(|| format!("{name} can not be imported"))?;
+    let extents = vmdk::open(path, caller).with_context(|| format!("{name} can not be imported"))?;
+    let size = extents.size()?;
     Ok(Stored {
-        container: Container::open(&dir.path().join(vmdk::DESCRIPTOR))?,
-        format,
-        place: Place { offset: 0, size: 0 },
-        spans,
-        _dir: Some(dir),
+        container: Container::Extents(extents.into()),
+        format: Format::Raw,
+        place: Place { offset: 0, size },
     })
 }
 
@@ -404,7 +377,7 @@ pub(super) fn extract(
     });
     read.or_else(|why| why.downcast().map(|Unread| ()))?;
     if disk.is_packed(&head) {
-        head = Children::new(false).unpack("gzip", head, PIECE)?;
+        head = Children::default().unpack("gzip", head, PIECE)?;
     }
     content::check_head(&head, format_of(disk, &head, name, reading, caller)?, name)?;
     bail!(Unread)
@@ -443,7 +416,7 @@ pub(super) fn staged(
     caller: &Caller,
 ) -> Result<Stored> {
     if disk.is_packed(&head_of(spool.bytes(), 0)?) {
-        let mut children = Children::new(quarantine.is_some());
+        let mut children = Children::default();
         let packed = children.feed(spool)?;
         let pipe = children.run("gzip", &["-dc"], packed.into())?;
         spool = Stream::new(pipe, children, caller).spool(quarantine)?;
@@ -504,11 +477,6 @@ fn checked(
     Ok(Stored {
         container,
         format,
-        spans: vec![Span {
-            end: u64::MAX,
-            place: place.clone(),
-        }],
         place,
-        _dir: None,
     })
 }

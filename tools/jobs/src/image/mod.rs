@@ -1,7 +1,7 @@
 //! Imports disk images to volumes, and exports volumes as images.
 //!
 //! `qemu-img` converts the formats, and accesses the volume through a small NBD server, `nbd`. Raw images are copied
-//! directly. In a task, `quarantine` takes the place of temporary files, and `children` are confined.
+//! directly. All `children` that parse an image are confined. In a task, `quarantine` takes the place of temporary files.
 
 mod amount;
 mod archive;
@@ -10,6 +10,7 @@ mod children;
 mod container;
 mod content;
 mod copy;
+mod current;
 mod download;
 pub(crate) mod encoding;
 pub(crate) mod encryption;
@@ -24,6 +25,7 @@ mod ova;
 mod package;
 mod quarantine;
 mod reading;
+mod sparse;
 mod unpacked;
 mod url;
 mod vmdk;
@@ -88,6 +90,15 @@ impl Import {
         Import::open_as(from, Reading::with(format), size, caller)
     }
 
+    /// The same for the image of a CD-ROM.
+    pub(crate) fn open_iso(from: Origin<'_>, caller: &Caller) -> Result<Self> {
+        let reading = Reading {
+            is_cdrom: true,
+            ..Reading::with(Some(Format::Raw))
+        };
+        Import::open_as(from, reading, None, caller)
+    }
+
     /// The same with all that a command knows. It fails with [`Unread`] where the checks would exceed their [`Depth`].
     pub(crate) fn open_as(
         from: Origin<'_>,
@@ -103,7 +114,12 @@ impl Import {
     fn of(image: Image, from: String, size: Option<u64>, depth: Depth, caller: &Caller) -> Result<Self> {
         let own = match &image {
             Image::Stream(_) => size.unwrap_or_default(),
-            Image::File(file) if file.format == Format::Raw => file.place.size,
+            Image::File(file) if file.format == Format::Raw => {
+                let mut head = vec![0; whole::HEAD];
+                content::read_at(file.container.bytes(), &mut head, 0)?;
+                whole::check(&head, file.place.size, &from, caller)?;
+                file.place.size
+            }
             Image::File(_) if depth == Depth::Headers => bail!(Unread),
             Image::File(file) => checked_size(file, &from, caller)?,
         };
@@ -127,6 +143,7 @@ impl Import {
             Image::File(file) if file.format != Format::Raw => nbd::connect(socket)?,
             _ => copy::connect(socket)?,
         };
+        let is_checked = matches!(&self.image, Image::File(file) if file.format == Format::Raw);
         match self.image {
             Image::Stream(mut stream) => {
                 own = 0;
@@ -145,9 +162,7 @@ impl Import {
                     Container::File { path, .. } => {
                         copy::import(caller, &mut volume, &mut File::open(path)?, progress)?
                     }
-                    Container::Volume(part) => {
-                        copy::import(caller, &mut volume, &mut Cursor(part, 0), progress)?
-                    }
+                    other => copy::import(caller, &mut volume, &mut Cursor(other.bytes(), 0), progress)?,
                 };
             }
             Image::File(file) => {
@@ -159,12 +174,9 @@ impl Import {
         }
         caller.end_stage();
         caller.check()?;
-        let head = copy::read_range(&mut volume, 0, size.min(whole::HEAD as u64) as usize)?;
-        if let Some(why) = whole::warning(head, own) {
-            caller.warn(format!(
-                "{} seems to be cut off, and is imported anyway: {why}",
-                self.from
-            ));
+        if !is_checked {
+            let head = copy::read_range(&mut volume, 0, size.min(whole::HEAD as u64) as usize)?;
+            whole::check(head, own, &self.from, caller)?;
         }
         let seconds = begun.elapsed().as_secs_f64();
         caller.report(Event::Imported { bytes: own, seconds });
@@ -191,7 +203,7 @@ fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
         );
     }
     let has_its_data = file.with_qemu_img(caller, |command, source| {
-        whole::has_its_data(command, source, &file.spans, caller)
+        whole::has_its_data(command, source, &file.place, caller)
     })?;
     // The check of qcow2 finds all but a last cluster that is cut short, which the format allows.
     if inspect(&["check"])?.0.status.code() == Some(DAMAGED) || !has_its_data && file.format != Format::Qcow2
@@ -199,9 +211,10 @@ fn checked_size(file: &Stored, from: &str, caller: &Caller) -> Result<u64> {
         bail!("{from} is damaged or incomplete: fetch it again");
     }
     if !has_its_data {
-        caller.warn(format!(
-            "{from} seems to be cut off, and is imported anyway: it ends within its data"
-        ));
+        caller.doubt(
+            &format!("{from} seems to be cut off, because it ends within its data"),
+            "fetch it again",
+        )?;
     }
     let info: Value = serde_json::from_slice(&info.stdout)?;
     let size = info["virtual-size"].as_u64();

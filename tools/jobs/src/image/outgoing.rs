@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::bytes::Bytes;
 use super::content;
+use super::current;
 use super::encryption;
 use super::format::Format;
 use super::input::{self, SEVERAL_FILES};
@@ -31,12 +32,13 @@ pub(crate) fn open_outgoing(
         io::copy(&mut file, &mut copy).context(no_room)?;
         file = copy;
     }
-    if input::check_kind(&file, path, caller)?.is_block_device() && Format::of_input(&name).is_none() {
+    if input::check_kind(&file, path)?.is_block_device() && Format::of_input(&name).is_none() {
         name += ".raw";
     }
     let size = file.size()?;
     ensure!(size > 0, "{path} is empty");
     encryption::check_beside(&input::plain_name(path, false).0)?;
+    current::check(path, caller)?;
     if let (plain, None) = input::plain_name(&name, false) {
         let head = input::head_of(&file, 0)?;
         // The task gives the warnings.

@@ -187,12 +187,10 @@ fn disks(contents: &Contents, caller: &Caller) -> Result<Vec<Disk>> {
             .or_default()
             .push(member.clone());
     }
-    let listed = listed(&contents.description).unwrap_or_else(|why| {
-        caller.warn(format!(
-            "the archive's disks are found by their file names, so a missing disk or last chunk may go unnoticed: {why}"
-        ));
-        Vec::new()
-    });
+    let listed = listed(&contents.description).or_else(|why| {
+        let why = format!("the archive's description can not be read ({why}), so a missing disk or last chunk would go unnoticed");
+        caller.doubt(&why, "export the VM again").map(|()| Vec::new())
+    })?;
     let mut disks = Vec::new();
     for (path, chunks) in files {
         let name = unpacked(last_part(path));

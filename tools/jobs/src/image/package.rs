@@ -141,9 +141,10 @@ impl Disk {
             if let Some(said) =
                 said.filter(|said| size < *said && !chunks[0].is_sparse && path.ends_with(&name))
             {
-                caller.warn(format!(
-                    "{shown} has {size} bytes, and its description says {said}: it may be cut off"
-                ));
+                let why = format!(
+                    "{shown} seems to be cut off, because it has {size} bytes, and its description says {said}"
+                );
+                caller.doubt(&why, "fetch it again")?;
             }
         }
         Ok(Disk { name, format, chunks })

@@ -36,6 +36,8 @@ pub(crate) struct Reading<'a> {
     /// Its key in the description of a VM. The import of that has `--map-disk`, and no `--format`.
     pub(crate) key: Option<&'a str>,
     pub(crate) depth: Depth,
+    /// It is raw because it is for a CD-ROM, and not because the user says so.
+    pub(crate) is_cdrom: bool,
 }
 
 impl Reading<'_> {

@@ -12,7 +12,7 @@ use super::format::Format;
 use super::input::{self, Image};
 use super::package::{Disk, Member, Package, last_part, split_chunk, unpacked};
 use super::reading::Reading;
-use super::{Import, encryption};
+use super::{Import, current, encryption};
 use crate::caller::Caller;
 
 /// The regular file of a name, or else its chunks.
@@ -73,6 +73,7 @@ impl Import {
         let dir = Path::new(first).parent().context("a file is in a directory")?;
         let whole = split_chunk(last_part(first)).0;
         encryption::check_beside(&dir.join(unpacked(whole)).to_string_lossy())?;
+        current::check(first, caller)?;
         let head = input::head_of(&File::from(input::open_named(first)?), 0)?;
         let format = match Format::of_input(unpacked(whole)).or(reading.described) {
             Some(format) => format,

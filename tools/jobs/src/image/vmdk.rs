@@ -1,25 +1,23 @@
 //! A VMDK that is a descriptor and several files, as VMware keeps the disks of its VMs.
 //!
-//! The descriptor is untrusted, so `qemu-img` never sees it. It gets one that is written here, and that names only regular
-//! files which lie beside the original and end in `.vmdk`.
+//! The descriptor is untrusted. Only regular files that lie beside it and end in `.vmdk` are read. They are read here, because
+//! a confined `qemu-img` could not open them.
 
-use std::fmt::Write;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
-use tempfile::TempDir;
+use anyhow::{Context, Result, ensure};
 
-use super::content::{Place, read_at};
+use super::bytes::Bytes;
 use super::encoding::decode;
 use super::encryption::check_descriptor;
-use super::whole::Span;
+use super::sparse::Sparse;
+use crate::caller::Caller;
 
 const DESCRIPTOR_BYTES_MAX: u64 = 4 << 20;
 const SECTOR: u64 = 512;
-/// The name of the descriptor in its directory.
-pub(super) const DESCRIPTOR: &str = "disk.vmdk";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Kind<'a> {
@@ -73,8 +71,77 @@ fn parse(text: &str) -> Result<Vec<(u64, Kind<'_>)>> {
     Ok(extents)
 }
 
-/// Checks the files of a descriptor. Returns a directory with [`DESCRIPTOR`], and which file has which part of the disk.
-pub(super) fn open(path: &Path) -> Result<(TempDir, Vec<Span>)> {
+/// Where the bytes of an extent are.
+enum Data {
+    Sparse(Sparse),
+    /// The file, and its first byte that belongs to the disk.
+    Flat(File, u64),
+    Zero,
+}
+
+struct Extent {
+    /// Its place in the disk, bytes.
+    start: u64,
+    end: u64,
+    data: Data,
+}
+
+/// The raw disk that the files of a descriptor make up.
+pub(super) struct Extents(Vec<Extent>);
+
+impl Extents {
+    /// The extent with the byte `at`, and those after it.
+    fn from(&self, at: u64) -> &[Extent] {
+        &self.0[self.0.partition_point(|extent| extent.end <= at)..]
+    }
+}
+
+impl Bytes for Extents {
+    fn read_some(&self, to: &mut [u8], at: u64) -> io::Result<usize> {
+        let Some(Extent { start, end, data }) = self.from(at).first() else {
+            return Ok(0);
+        };
+        let len = (end - at).min(to.len() as u64) as usize;
+        match data {
+            Data::Sparse(sparse) => return sparse.read_some(&mut to[..len], at - start),
+            Data::Flat(file, first) => file.read_exact_at(&mut to[..len], first + (at - start))?,
+            Data::Zero => to[..len].fill(0),
+        }
+        Ok(len)
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.0.last().map_or(0, |extent| extent.end))
+    }
+
+    fn next_data(&self, at: u64) -> Option<u64> {
+        self.from(at).iter().find_map(|Extent { start, end, data }| {
+            let within = at.saturating_sub(*start);
+            let found = match data {
+                Data::Sparse(sparse) => sparse.next_data(within)?,
+                Data::Flat(file, first) => file.next_data(first + within)? - first,
+                Data::Zero => return None,
+            };
+            (found < end - start).then(|| start + found)
+        })
+    }
+}
+
+/// Opens a part beside the descriptor.
+fn open_part(descriptor: &Path, name: &str) -> Result<File> {
+    let (path, shown) = (descriptor.with_file_name(name), name.escape_debug());
+    let found = path
+        .symlink_metadata()
+        .with_context(|| format!("its part {shown} is missing: copy it into the same directory"))?;
+    ensure!(
+        found.is_file(),
+        "its part {shown} is a link or another file that is not regular: put the file itself there"
+    );
+    File::open(&path).with_context(|| format!("its part {shown} can not be read"))
+}
+
+/// Opens the files of a descriptor, and checks that they are whole.
+pub(super) fn open(path: &Path, caller: &Caller) -> Result<Extents> {
     let mut bytes = Vec::new();
     File::open(path)?
         .take(DESCRIPTOR_BYTES_MAX + 1)
@@ -84,65 +151,35 @@ pub(super) fn open(path: &Path) -> Result<(TempDir, Vec<Span>)> {
         "it is too long for a descriptor"
     );
     check_descriptor(&bytes, "it")?;
-    let (original, dir) = (
-        unibody_client::text::whole_path(path)?,
-        tempfile::Builder::new().prefix("unibody-").tempdir()?,
-    );
-    let mut text = String::from(
-        "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"twoGbMaxExtentSparse\"\n",
-    );
-    let (mut spans, mut end) = (Vec::new(), 0u64);
-    for (number, (sectors, kind)) in parse(&decode(&bytes).0)?.into_iter().enumerate() {
-        let (link, len) = (
-            dir.path().join(format!("{number}.vmdk")),
-            sectors.saturating_mul(SECTOR),
+    let (mut extents, mut start) = (Vec::new(), 0u64);
+    for (sectors, kind) in parse(&decode(&bytes).0)? {
+        caller.check()?;
+        let len = sectors.saturating_mul(SECTOR);
+        let end = start.saturating_add(len);
+        ensure!(
+            end <= unibody_state::VOLUME_BYTES_MAX,
+            "its disk is larger than a volume can be"
         );
-        let (file, name) = match kind {
-            Kind::Zero => File::create_new(&link).and_then(|file| file.set_len(len).map(|()| (file, "")))?,
-            Kind::Sparse(name) | Kind::Flat(name, _) => {
-                let (path, shown) = (original.with_file_name(name), name.escape_debug());
-                let found = path.symlink_metadata().with_context(|| {
-                    format!("its part {shown} is missing: copy it into the same directory")
-                })?;
+        let data = match kind {
+            Kind::Zero => Data::Zero,
+            Kind::Sparse(name) => Data::Sparse(
+                Sparse::open(open_part(path, name)?, sectors)
+                    .with_context(|| format!("its part {}", name.escape_debug()))?,
+            ),
+            Kind::Flat(name, first) => {
+                let (file, first) = (open_part(path, name)?, first.saturating_mul(SECTOR));
                 ensure!(
-                    found.is_file(),
-                    "its part {shown} is a link or another file that is not regular: put the file itself there"
+                    first.saturating_add(len) <= file.size()?,
+                    "its part {} is damaged or incomplete: copy it again",
+                    name.escape_debug()
                 );
-                std::os::unix::fs::symlink(&path, &link)?;
-                (
-                    File::open(&path).with_context(|| format!("its part {shown} can not be read"))?,
-                    name,
-                )
+                Data::Flat(file, first)
             }
         };
-        let (size, mut head) = (file.metadata()?.len(), [0; 20]);
-        read_at(&file, &mut head, 0)?;
-        let first = if let Kind::Flat(_, first) = kind { first } else { 0 };
-        let is_whole = match kind {
-            // With a size of zero QEMU would follow a descriptor in the file.
-            Kind::Sparse(_) => {
-                head.starts_with(b"KDMV") && sectors > 0 && head[12..] == sectors.to_le_bytes()
-            }
-            _ => first.saturating_mul(SECTOR).saturating_add(len) <= size,
-        };
-        if !is_whole {
-            bail!(
-                "its part {} is damaged or incomplete: copy it again",
-                name.escape_debug()
-            );
-        }
-        match kind {
-            Kind::Sparse(_) => writeln!(text, "RW {sectors} SPARSE \"{number}.vmdk\"")?,
-            _ => writeln!(text, "RW {sectors} FLAT \"{number}.vmdk\" {first}")?,
-        }
-        end = end.saturating_add(len);
-        spans.push(Span {
-            end,
-            place: Place { offset: 0, size },
-        });
+        extents.push(Extent { start, end, data });
+        start = end;
     }
-    std::fs::write(dir.path().join(DESCRIPTOR), text)?;
-    Ok((dir, spans))
+    Ok(Extents(extents))
 }
 
 #[cfg(test)]

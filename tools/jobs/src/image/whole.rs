@@ -11,19 +11,12 @@ use super::NO_QEMU_IMG;
 use super::content::Place;
 use crate::caller::Caller;
 
-/// The bytes at the beginning of a disk that [`warning`] looks at.
+/// The bytes at the beginning of a disk that [`check`] looks at.
 pub(super) const HEAD: usize = 64 << 10;
-
-/// The part of a file that has the data of a disk up to the byte `end`.
-pub(super) struct Span {
-    pub(super) end: u64,
-    pub(super) place: Place,
-}
 
 /// A range of a disk in an image.
 #[derive(Deserialize)]
 pub(super) struct Range {
-    start: u64,
     pub(super) length: u64,
     data: bool,
     /// Its place in a file. Compressed data has none.
@@ -55,16 +48,13 @@ pub(super) fn map(
     Ok(status.success())
 }
 
-/// Whether the tables of an image can be read, and point to nothing beyond the end of its files.
-pub(super) fn has_its_data(command: Command, source: &str, spans: &[Span], caller: &Caller) -> Result<bool> {
+/// Whether the tables of an image can be read, and point to nothing beyond the end of its `place`.
+pub(super) fn has_its_data(command: Command, source: &str, place: &Place, caller: &Caller) -> Result<bool> {
     let mut is_there = true;
     let is_readable = map(command, source, caller, |range| {
         // Compressed data cannot be unpacked if it is cut off.
         if let Some(offset) = range.offset {
-            let span = spans.get(spans.partition_point(|span| span.end <= range.start));
-            is_there &= span.is_some_and(|Span { place, .. }| {
-                offset.saturating_add(range.length) <= place.offset + place.size
-            });
+            is_there &= offset.saturating_add(range.length) <= place.offset + place.size;
         }
     })?;
     Ok(is_there && is_readable)
@@ -108,8 +98,18 @@ fn claim(head: &[u8]) -> Option<(u64, &'static str)> {
     None
 }
 
+/// Refuses a disk of `len` bytes with this beginning if it seems to be cut off.
+pub(super) fn check(head: &[u8], len: u64, name: &str, caller: &Caller) -> Result<()> {
+    sign_of_cut(head, len).map_or(Ok(()), |why| {
+        caller.doubt(
+            &format!("{name} seems to be cut off, because {why}"),
+            "fetch it again",
+        )
+    })
+}
+
 /// What speaks for a disk of `len` bytes with this beginning being cut off. It may have been shrunk on purpose.
-pub(super) fn warning(head: &[u8], len: u64) -> Option<String> {
+fn sign_of_cut(head: &[u8], len: u64) -> Option<String> {
     match claim(head) {
         Some((claimed, by)) if claimed > len => Some(format!(
             "it has {}, which is {} less than its {by} says",
@@ -145,16 +145,18 @@ mod tests {
             fields
                 .iter()
                 .for_each(|(at, bytes)| head[*at..][..bytes.len()].copy_from_slice(bytes));
-            assert_eq!(warning(&head, 1 << 20), None, "{fields:?}");
+            assert_eq!(sign_of_cut(&head, 1 << 20), None, "{fields:?}");
             assert!(
-                warning(&head, (1 << 20) - 512).unwrap().contains("512 B less"),
+                sign_of_cut(&head, (1 << 20) - 512)
+                    .unwrap()
+                    .contains("512 B less"),
                 "{fields:?}"
             );
             // No number overflows, and no field lies outside of a short disk.
             let (at, _) = fields[1];
             head[at..at + 8].fill(0xff);
-            (0..0x8100).for_each(|len| drop(warning(&head[..len], 0)));
+            (0..0x8100).for_each(|len| drop(sign_of_cut(&head[..len], 0)));
         }
-        assert!(warning(&[], 513).is_some() && warning(&[], 512).is_none());
+        assert!(sign_of_cut(&[], 513).is_some() && sign_of_cut(&[], 512).is_none());
     }
 }

@@ -17,8 +17,8 @@ use crate::clones::Clones;
 use crate::drill::Drill;
 use crate::image::{Origin, Quarantine, head};
 use crate::vm::create::{CreateVm, check_cluster};
-use crate::vm::delete;
 use crate::vm::import::{ImportVm, check_is_archive};
+use crate::vm::{delete, user_data};
 use crate::volumes::{CreateImage, CreateVolume};
 
 /// So many lost ranges of a salvage fit into a result.
@@ -41,9 +41,16 @@ pub(super) fn run(
     } = assignment;
     let quarantine = || Quarantine::new(target, &task, import_hosts.as_deref(), caller);
     Ok(match work {
-        Work::CreateVm(new) => create_vm(*new, &quarantine()?, target, caller)?,
-        Work::Import(new) => import(new, &quarantine()?, target, caller)?,
+        Work::CreateVm(new) => {
+            let caller = &caller.forcing(new.force);
+            create_vm(*new, &quarantine()?, target, caller)?
+        }
+        Work::Import(new) => {
+            let caller = &caller.forcing(new.force);
+            import(new, &quarantine()?, target, caller)?
+        }
         Work::ImportVm(new) => {
+            let caller = &caller.forcing(new.force);
             let job = ImportVm {
                 choices: new.choices,
                 ..ImportVm::default()
@@ -165,18 +172,27 @@ pub(super) fn preview(
     }: Preview,
 ) -> Result<Value> {
     let bytes = BASE64_STANDARD.decode(head)?;
-    let (from, format, size) = match work {
+    // The task gives the warnings.
+    let caller = |force| Caller::default().forcing(force);
+    let (from, format, size, force) = match work {
         Work::CreateVm(new) => {
             let mut spec = VmSpec::parse_unplaced(&new.definition)?;
             spec.volumes.iter_mut().for_each(|volume| volume.socket.clear());
             check_cluster(&status, &spec)?;
             ensure!(new.image.is_some() || new.disk.is_some(), "--disk-size is needed");
-            (new.image, new.format, new.disk)
+            check_user_data(&spec, &caller(new.force))?;
+            (new.image, new.format, new.disk, new.force)
         }
-        Work::Import(new) => (Some(new.from), new.format, new.size.filter(|_| !new.image)),
+        Work::Import(new) => (
+            Some(new.from),
+            new.format,
+            new.size.filter(|_| !new.image),
+            new.force,
+        ),
         Work::ImportVm(unibody_client::tasks::VmImporting {
             from: Source::Upload(upload),
             choices,
+            ..
         }) => {
             check_is_archive(&upload.file)?;
             let Some(description) = head::description(&upload.file, &bytes)? else {
@@ -187,10 +203,15 @@ pub(super) fn preview(
                 ..ImportVm::default()
             }
             .preview(&description, &upload.file, &status)?;
+            ensure!(
+                !is_final || plan.refusals.is_empty(),
+                "{}",
+                plan.refusals.join("; ")
+            );
             is_final.then(|| check_cluster(&status, &spec)).transpose()?;
             return Ok(json!(plan));
         }
-        _ => (None, None, None),
+        _ => (None, None, None, false),
     };
     if let Some(Source::Upload(upload)) = from {
         head::check(
@@ -198,6 +219,7 @@ pub(super) fn preview(
             format.map(|word| variant("format", word)).transpose()?,
             size,
             &bytes,
+            &caller(force),
         )?;
     }
     Ok(Value::Null)
@@ -237,6 +259,14 @@ fn start(target: &Target, vm: &str) -> Result<()> {
         .with_context(|| format!("VM {vm} was created, but not started"))
 }
 
+fn check_user_data(spec: &VmSpec, caller: &Caller) -> Result<()> {
+    let text = spec
+        .cloud_init
+        .as_ref()
+        .and_then(|settings| settings.user_data.as_ref());
+    text.map_or(Ok(()), |text| user_data::check(text, "the user data", caller))
+}
+
 fn create_vm(new: VmCreation, quarantine: &Quarantine, target: &Target, caller: &Caller) -> Result<Value> {
     let mut spec = VmSpec::parse_unplaced(&new.definition)?;
     ensure!(
@@ -246,6 +276,7 @@ fn create_vm(new: VmCreation, quarantine: &Quarantine, target: &Target, caller: 
         new.name
     );
     spec.volumes.iter_mut().for_each(|volume| volume.socket.clear());
+    check_user_data(&spec, caller)?;
     if let Some(hash) = new.password {
         spec.cloud_init
             .as_mut()

@@ -89,7 +89,7 @@ impl CreateVm {
         ensure!(image.is_some() || self.disk.is_some(), "--disk-size is needed");
         let imported = imported
             .into_iter()
-            .map(|(cdrom, iso)| Ok((cdrom, Import::open(iso, Some(Format::Raw), None, caller)?)));
+            .map(|(cdrom, iso)| Ok((cdrom, Import::open_iso(iso, caller)?)));
         let imported: Vec<_> = imported.collect::<Result<_>>()?;
         NewVm::new(&self.spec, self.mirror, &self.layout, &status, target, caller).make(|new| {
             if let Some(base) = base {

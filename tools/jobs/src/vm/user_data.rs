@@ -67,18 +67,21 @@ fn decode(mut bytes: Vec<u8>) -> Result<String> {
     Ok(text)
 }
 
-/// Reads a file. It warns of a `#cloud-config` that is no valid YAML.
+/// Reads and checks a file.
 pub fn read(path: &Path, caller: &Caller) -> Result<String> {
     let bytes = std::fs::File::open(path).and_then(text::read_bytes);
     let text = bytes.map_err(anyhow::Error::from).and_then(decode);
     let text = text.with_context(|| format!("--user-data {}", path.display()))?;
-    if let Some(why) = yaml_error(&text) {
-        let path = path.display();
-        caller.warn(format!(
-            "--user-data {path} is not valid YAML, and cloud-init will probably ignore all of it: {why}"
-        ));
-    }
+    check(&text, &format!("--user-data {}", path.display()), caller)?;
     Ok(text)
+}
+
+/// Refuses a `#cloud-config` that is no valid YAML.
+pub(crate) fn check(text: &str, name: &str, caller: &Caller) -> Result<()> {
+    yaml_error(text).map_or(Ok(()), |why| {
+        let why = format!("{name} is not valid YAML ({why}), so cloud-init would probably ignore all of it");
+        caller.doubt(&why, "correct it")
+    })
 }
 
 /// What is wrong with the syntax of a `#cloud-config`. The parser of cloud-init takes a little more than YAML 1.2 allows.
@@ -127,6 +130,9 @@ mod tests {
         assert_eq!(yaml_error("#!/bin/sh\na: b: c\n"), None);
         let error = yaml_error("#cloud-config\na: 1\nb: c: d\n").unwrap();
         assert!(error.starts_with("line 3:"), "{error}");
+        let is_taken =
+            |force| check("#cloud-config\n- [a\n", "it", &Caller::default().forcing(force)).is_ok();
+        assert_eq!([false, true].map(is_taken), [false, true]);
     }
 
     #[test]

@@ -63,6 +63,9 @@ pub(crate) struct CreateArgs {
     windows: bool,
     #[command(flatten, next_help_heading = None)]
     settings: Settings,
+    /// Take an image that seems to be cut off, in use, or older than a snapshot beside it, and user data that is no valid YAML.
+    #[arg(long)]
+    force: bool,
     /// Create it without starting it.
     #[arg(long)]
     no_start: bool,
@@ -173,7 +176,7 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
     // Before anybody is asked for a password.
     let status = client.status()?;
     check_format(&status)?;
-    let caller = out.caller();
+    let caller = out.caller().forcing(args.force);
     let job = CreateVm {
         spec: args.spec(&status, &caller)?,
         image: args.image.clone(),
@@ -194,7 +197,7 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
         .chain(&args.iso)
         .any(|name| !names_image(&status, name));
     if (imports || args.detach.is_bound(&client)) && args.detach.cluster(node)?.is_some() {
-        let (work, files) = as_task(job, !args.no_start, &client, &status, &caller)?;
+        let (work, files) = as_task(job, !args.no_start, args.force, &client, &status, &caller)?;
         if args
             .detach
             .run(&mut client, &work, &files, &caller, out)?
@@ -217,6 +220,7 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
 fn as_task(
     mut job: CreateVm,
     start: bool,
+    force: bool,
     client: &Client,
     status: &ClusterStatus,
     caller: &Caller,
@@ -227,7 +231,7 @@ fn as_task(
         cloud_init.instance.clear();
         cloud_init.password.iter_mut().for_each(String::clear);
     }
-    let mut files = Files::new(client, &json!([job, start]).to_string());
+    let mut files = Files::new(client, &json!([job, start, force]).to_string());
     let mut source = |name: String, format| match names_image(status, &name) {
         true => Ok(Source::Image(name)),
         false => files.add(&name, format, caller),
@@ -247,6 +251,7 @@ fn as_task(
         layout: job.layout,
         password: None,
         start,
+        force,
     };
     Ok((Work::CreateVm(Box::new(new)), files))
 }

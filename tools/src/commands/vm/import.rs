@@ -23,8 +23,8 @@ pub(super) struct ImportArgs {
     /// Its name [default: the one it had].
     #[arg(long, alias = "as", value_parser = flags::name)]
     name: Option<String>,
-    /// Connect what was in the network OLD to NEW, or to none. Without OLD= this applies to all. Several can be given [default: a network
-    /// of the same name, or default].
+    /// Connect what was in the network OLD to NEW, or to none. Without OLD= this applies to all. Several can be given. Each
+    /// of its networks needs one.
     #[arg(long = "map-network", alias = "network", value_name = "OLD=NEW")]
     network: Vec<String>,
     /// The file or block device of a disk that is not beside the description, as in scsi0=/mnt/vm-100-disk-0.qcow2. With none it is
@@ -34,6 +34,9 @@ pub(super) struct ImportArgs {
     /// Let the cluster choose its MACs. Only admins can keep them.
     #[arg(long)]
     new_macs: bool,
+    /// Import its disks even if they seem to be cut off, in use, or older than a snapshot beside them.
+    #[arg(long)]
+    force: bool,
     /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code].
     #[arg(long = "copies", alias = "mirror", value_name = "N")]
     mirror: Option<u32>,
@@ -67,16 +70,20 @@ pub(super) fn run(mut client: Client, node: &NodeArgs, args: ImportArgs, out: Ou
         mirror: args.mirror,
         layout: args.layout.into(),
     };
-    let caller = out.caller();
+    let caller = out.caller().forcing(args.force);
     let is_task = args.detach.cluster(node)?.is_some();
     let plan: ImportPlan = if is_task && !args.dry_run {
         check_is_archive(&args.file)?;
         ensure!(args.disk.is_empty(), "an OVA has its disks: leave out --map-disk");
-        let mut files = Files::new(&client, &json!(choices).to_string());
+        let mut files = Files::new(&client, &json!([choices, args.force]).to_string());
         let from = files.add(&args.file, Some(unibody_jobs::image::Format::Ova), &caller)?;
         let Some(result) = args.detach.run(
             &mut client,
-            &Work::ImportVm(VmImporting { from, choices }),
+            &Work::ImportVm(VmImporting {
+                from,
+                choices,
+                force: args.force,
+            }),
             &files,
             &caller,
             out,

@@ -1,13 +1,14 @@
 //! Images as hypervisors and clouds write them, and as downloads damage them.
 
 use std::fs::File;
+use std::io::Read;
 use std::os::unix::fs::FileExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use unibody_harness::stdout;
 
 use super::{node, tool};
-use crate::node::common::{Node, Place, program};
+use crate::node::common::{Node, Place, fails, program, runs};
 use crate::node::places::Loop;
 
 const MIB: usize = 1 << 20;
@@ -126,6 +127,15 @@ fn a_vmdk_in_several_files_is_read_whole_or_not_at_all() {
     for from in ["f.vmdk", "f-flat.vmdk", "both.vmdk"] {
         scene.imports(from, &[]);
     }
+    scene.sh(
+        "qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse,zeroed_grain=on holes.vmdk 2049M; truncate -s 2049M holes.raw
+        for at in 4k 40M 2047M; do for file in holes.vmdk holes.raw; do qemu-io -f ${file#*.} -c \"write -P 7 $at 1100k\" -c 'write -z 64k 64k' $file; done; done",
+    );
+    let (socket, from) = (scene.place.str("h.sock"), scene.place.str("holes.vmdk"));
+    scene.node.run(&[
+        "volume", "create", "h", "--copies", "1", "--socket", &socket, "--from", &from,
+    ]);
+    super::check_content(&scene.place, &scene.node, "h", &scene.place.str("holes.raw"));
     scene.refuses("s-s001.vmdk", "one part of a disk");
     scene.refuses("linked.vmdk", "is a link");
     scene.sh("truncate -s -512 s-s001.vmdk");
@@ -136,7 +146,7 @@ fn a_vmdk_in_several_files_is_read_whole_or_not_at_all() {
 }
 
 #[test]
-fn an_image_that_is_cut_off_is_never_imported_in_silence() {
+fn an_image_that_is_cut_off_is_refused_without_force() {
     let scene = Scene::new();
     for (name, how) in [
         ("a.qcow2", "qcow2"),
@@ -163,17 +173,95 @@ fn an_image_that_is_cut_off_is_never_imported_in_silence() {
             file.set_len(cut).unwrap();
             let (said, content) = scene.import(name, &[]);
             let is_right = content.is_none_or(|content| content == scene.disk);
-            assert!(
-                is_right || said.contains("cut off"),
-                "{name} with {cut} of {len} bytes: {said}"
-            );
+            assert!(is_right, "{name} with {cut} of {len} bytes: {said}");
         }
     }
     scene.sh("mkfs.ext4 -q fs.raw 4M; xorriso -as mkisofs -o a.iso d.raw; truncate -s 2M fs.raw a.iso; gzip -1 <d.raw >packed.img");
     for from in ["fs.raw", "a.iso"] {
-        assert!(scene.import(from, &[]).0.contains("cut off"), "{from}");
+        scene.refuses(from, "cut off");
+        let (said, content) = scene.import(from, &["--force"]);
+        assert!(said.contains("cut off") && content.is_some(), "{from}: {said}");
     }
     scene.refuses("packed.img", "gzip");
+    scene.sh("qemu-img convert -O qcow2 fs.raw fs.qcow2");
+    scene.refuses("fs.qcow2", "cut off");
+}
+
+#[test]
+fn an_image_is_refused_while_qemu_may_write_it_or_a_snapshot_depends_on_it() {
+    let scene = Scene::new();
+    scene.sh("qemu-img convert -O vmdk d.raw erp.vmdk; qemu-img create -f vmdk -b erp.vmdk -F vmdk erp-000001.vmdk");
+    scene.refuses("erp.vmdk", "erp-000001.vmdk depends on it");
+    assert!(scene.import("erp.vmdk", &["--force"]).1.as_ref() == Some(&scene.disk));
+
+    let open = |flags: &[&str]| {
+        let mut qemu = Command::new("qemu-io");
+        qemu.args(flags).args(["-f", "raw", &scene.place.str("d.raw")]);
+        let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // It prompts once it has the file, and ends with its input.
+        qemu.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        qemu
+    };
+    let mut reader = open(&["-r"]);
+    scene.imports("d.raw", &[]);
+    reader.wait().unwrap();
+    let mut writer = open(&[]);
+    scene.refuses("d.raw", "is locked");
+    writer.wait().unwrap();
+}
+
+#[test]
+fn the_programs_that_parse_an_image_can_write_no_file() {
+    let scene = Scene::new();
+    scene.sh(
+        r#"qemu-img convert -O qcow2 d.raw d.qcow2; gzip -1 d.qcow2; chmod 600 d.qcow2.gz; chmod 755 .; mkdir -m 755 bin
+        for name in qemu-img gzip; do
+            printf '#!/bin/sh\n[ $(ulimit -f) = 0 -a $(id -u) != 0 ] && exec %s "$@"\n' $(command -v $name) >bin/$name
+            chmod 755 bin/$name
+        done"#,
+    );
+    let path = format!("{}:{}", scene.place.str("bin"), std::env::var("PATH").unwrap());
+    let line = "volume create v --copies 1 --socket v.sock --from d.qcow2.gz --control state/control.sock";
+    stdout(
+        program()
+            .args(line.split(' '))
+            .env("PATH", path)
+            .current_dir(scene.place.path("")),
+    );
+}
+
+#[test]
+fn a_benchmark_overwrites_no_imported_data_without_force() {
+    let scene = Scene::new();
+    let (socket, raw) = (scene.place.str("w.sock"), scene.place.str("d.raw"));
+    scene.node.run(&[
+        "volume", "create", "w", "--copies", "1", "--socket", &socket, "--from", &raw,
+    ]);
+    std::fs::write(scene.place.path("job"), "[a]\nrw=trim\n").unwrap();
+    for load in [
+        &["--fill"][..],
+        &["--rw", "randrw"],
+        &["--job", &scene.place.str("job")],
+    ] {
+        assert!(fails(&[&["bench", &socket], load].concat()).contains("--force"));
+    }
+    scene
+        .node
+        .run(&["volume", "export", "w", &scene.place.str("out.raw")]);
+    scene.sh("cmp out.raw d.raw");
+    let small = [
+        "--rw",
+        "randwrite",
+        "--bs",
+        "512",
+        "--runtime",
+        "0.1",
+        "--ramp",
+        "0",
+    ];
+    for load in [&["--fill", "--force"][..], &small, &["--fill", "--seed", "7"]] {
+        runs(&[&["bench", &socket], load].concat());
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ import { url } from '../format';
 import { may, networks } from '../state';
 import type { Api } from '../types';
 import { type Action, type Field, flag, job } from './action';
-import { layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
+import { FORCE, layoutFields, layoutOf, NAME, namesOf, sourceFields, sourceOf } from './parts';
 
 /** Without a plan, the networks of the VM are not known, and one choice stands for all. */
 export function importAction(plan?: Api['ImportPlan'] | null): Action {
@@ -31,13 +31,13 @@ export function importAction(plan?: Api['ImportPlan'] | null): Action {
         placeholder: 'An OVA, as VMware and VirtualBox export it.',
         when: (v) => v.from === 'file',
       },
+      FORCE,
       { ...NAME, value: plan?.vm },
       ...olds.map(
         (old): Field => ({
           key: `network ${old}`,
           label: plan ? `Network for “${old}”` : 'Network',
-          value: [old, 'default'].find((name) => known.includes(name)),
-          choices: [...known, ['none', 'No network']],
+          choices: [['none', 'No network'], ...known],
         }),
       ),
       {
@@ -62,11 +62,13 @@ export function importAction(plan?: Api['ImportPlan'] | null): Action {
           flag('name', v.name),
           pairs.map((pair) => flag('map-network', pair.join('='))),
           !v.macs && '--new-macs',
+          !!v.force && '--force',
           flags,
         ],
         {
           'import-vm': {
             from: source,
+            force: v.force ? true : undefined,
             choices: { name: v.name, networks: Object.fromEntries(pairs), new_macs: !v.macs, ...body },
           },
         },

@@ -10,6 +10,7 @@ import {
   addressesOf,
   addressFields,
   isBridged,
+  FORCE,
   layoutFields,
   layoutOf,
   NAME,
@@ -54,6 +55,7 @@ function fields(): Field[] {
       when: (v) => v.kind !== 'empty',
     },
     ...sourceFields(),
+    FORCE,
     {
       key: 'guest',
       label: 'Guest',
@@ -218,6 +220,7 @@ function plan(v: Values, files: Files) {
         flag('secure-boot', v.secure || (v.guest && v.uefi && 'off')),
       ],
       [!!v.uefi && '--uefi', !!v.guest && '--windows', flag('ha', !v.ha && 'off'), !v.start && '--no-start'],
+      !!v.force && '--force',
     ],
     {
       'create-vm': {
@@ -229,6 +232,7 @@ function plan(v: Values, files: Files) {
         ...body,
         password: v.password || undefined,
         start: !!v.start,
+        force: v.force ? true : undefined,
       },
     },
     [picked],

@@ -108,6 +108,13 @@ export const sourceFields = (): Field[] => [
   },
 ];
 
+export const FORCE: Field = {
+  key: 'force',
+  label: 'Take it even if it seems to be cut off or broken',
+  type: 'check',
+  when: (v) => ['url', 'file'].includes(v.from),
+};
+
 export function sourceOf(v: Values, files: Files) {
   const picked = v.from === 'file' ? files.file : undefined;
   const source: Api['Source'] = picked

@@ -75,6 +75,12 @@ pub(super) struct Nic {
 }
 
 impl Description {
+    /// Leaves out an interface whose cable was unplugged. A definition has no such card, and must not connect it.
+    pub(super) fn drop_unplugged(&mut self, name: &str) {
+        self.dropped
+            .push(format!("the network card {name}, which was disconnected"));
+    }
+
     /// Adds an interface. Without our own model for its device it gets the one for which most guests have a driver.
     pub(super) fn add_nic(&mut self, network: &str, mac: Option<&str>, device: &str) {
         let model = match device.to_ascii_lowercase().split(' ').next().unwrap_or_default() {

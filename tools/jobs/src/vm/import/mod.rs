@@ -259,6 +259,11 @@ impl ImportVm {
         target: &Target,
         caller: &Caller,
     ) -> Result<ImportPlan> {
+        ensure!(
+            self.is_dry_run || plan.refusals.is_empty(),
+            "{}",
+            plan.refusals.join("; ")
+        );
         check_cluster(status, spec)?;
         self.note_refusal(self.check_allowed(&plan, target), &mut plan)?;
         let imports = self.open_disks(vm, &mut plan, open, caller)?;
@@ -304,6 +309,7 @@ impl ImportVm {
                 described: disk.format,
                 key: Some(&key),
                 depth,
+                is_cdrom: false,
             };
             let opened = disk.file.as_ref().map(|file| {
                 let import = open(disk, file, reading)?;
@@ -356,9 +362,10 @@ fn set_limits(plan: &ImportPlan, target: &Target) -> Result<()> {
 
 /// Entry point for fuzzing. No description may cause a panic, a definition that reads back differently, or control characters in messages.
 pub fn fuzz_description(data: &[u8]) {
+    let mut import = ImportVm::default();
+    import.choices.networks.insert("*".into(), "lan".into());
     for (_, parse) in PARSERS {
-        if let Ok((_, mut spec, plan)) = ImportVm::default().plan(parse, data, "a", &ClusterStatus::default())
-        {
+        if let Ok((_, mut spec, plan)) = import.plan(parse, data, "a", &ClusterStatus::default()) {
             spec.unplace();
             assert_eq!(
                 VmSpec::parse_unplaced(&plan.definition).ok().as_ref(),

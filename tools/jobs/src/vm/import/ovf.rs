@@ -225,6 +225,10 @@ fn read_virtualbox<'a>(vm: &mut Description, machine: Node<'a, 'a>, hardware: No
         _ => vm.set_raw_uuid(uuid, false),
     }
     for adapter in all(hardware, "Adapter").filter(|adapter| value(*adapter, "enabled") == Some("true")) {
+        if value(adapter, "cable") == Some("false") {
+            vm.drop_unplugged(value(adapter, "MACAddress").unwrap_or("without a MAC"));
+            continue;
+        }
         let mode = adapter
             .children()
             .find(|mode| mode.is_element() && mode.tag_name().name() != "DisabledModes");
@@ -314,6 +318,9 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             "3" | "4" if count.is_none() => {}
             "3" => cpus = Some(number("the number of CPUs", count.unwrap_or_default())?),
             "4" => vm.memory = bytes("the memory", count, text(item, "AllocationUnits").unwrap_or("MB"))?,
+            "10" if virtualbox.is_none() && text(item, "AutomaticAllocation") == Some("false") => {
+                vm.drop_unplugged(text(item, "ElementName").unwrap_or("without a name"));
+            }
             "10" if virtualbox.is_none() => vm.add_nic(
                 text(item, "Connection").unwrap_or("none"),
                 text(item, "Address").or(text(item, "MACAddress")),

@@ -5,7 +5,7 @@ use unibody_client::api::ClusterStatus;
 use unibody_client::tasks::ImportChoices;
 use unibody_client::vms::{ImportPlan, ImportedDisk};
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{DEFAULT_NETWORK, FORMAT_WITH_VMMS, VOLUME_BYTES_MAX, shell_word};
+use unibody_state::{FORMAT_WITH_VMMS, VOLUME_BYTES_MAX, shell_word};
 use unibody_vmm_adapter::spec::{
     Bus, CDROMS_MAX, MEMORY_BYTES_MAX, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NOTES_BYTES_MAX, NetworkSpec,
     TAGS_MAX, VCPUS_MAX, VOLUMES_MAX, is_tag,
@@ -130,7 +130,6 @@ fn add_networks(
     spec: &mut VmSpec,
     vm: &Description,
     choices: &ImportChoices,
-    status: &ClusterStatus,
     plan: &mut ImportPlan,
 ) -> Result<()> {
     ensure!(
@@ -139,23 +138,16 @@ fn add_networks(
     );
     for (number, nic) in (1..).zip(&vm.nics) {
         let old = shown(&nic.network);
-        let same = status
-            .networks
-            .iter()
-            .map(|network| &network.name)
-            .find(|name| **name == old);
-        let new = choices
-            .networks
-            .get(&old)
-            .or(choices.networks.get("*"))
-            .or(same)
-            .map(String::as_str);
+        let new = choices.networks.get(&old).or(choices.networks.get("*"));
         if !plan.networks.contains(&old) {
             let flag = shell_word(&format!("{old}=NETWORK"));
-            plan.warnings.extend(new.is_none().then(|| format!("its network {old:?} becomes the NAT network {DEFAULT_NETWORK}: --map-network {flag} chooses another")));
+            plan.refusals.extend(new.is_none().then(|| {
+                format!("its network {old:?} is not mapped: give --map-network {flag}, where the network none leaves its cards out")
+            }));
             plan.networks.push(old.clone());
         }
-        if new == Some("none") || spec.networks.len() == NETWORKS_MAX {
+        let Some(new) = new else { continue };
+        if new == "none" || spec.networks.len() == NETWORKS_MAX {
             plan.dropped.push(format!("interface {number}, in {old}"));
             continue;
         }
@@ -164,9 +156,8 @@ fn add_networks(
             mac.take_if(|_| choices.new_macs)
                 .map(|mac| format!("the MAC {mac}")),
         );
-        let network = Some(new.unwrap_or(DEFAULT_NETWORK).to_owned());
         spec.networks.push(NetworkSpec {
-            network,
+            network: Some(new.clone()),
             mac,
             model: nic.model,
             ..NetworkSpec::default()
@@ -318,7 +309,7 @@ pub(super) fn plan(
     spec.boot.variables = vm.has_uefi.then(|| volume_name(&name, ".uefi"));
     spec.boot.tpm = vm.has_tpm.then(|| volume_name(&name, ".tpm"));
     add_disks(&mut spec, vm, &mut plan)?;
-    add_networks(&mut spec, vm, choices, status, &mut plan)?;
+    add_networks(&mut spec, vm, choices, &mut plan)?;
     warn(&spec, vm, &mut plan.warnings);
     plan.definition = spec.to_toml()?;
     check(&plan.definition).map(|_| (spec, plan))

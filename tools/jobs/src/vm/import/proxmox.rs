@@ -140,7 +140,7 @@ fn add_nic(vm: &mut Description, key: &str, value: &str) {
     );
     vm.dropped.extend(lost(key, value, |name| match name {
         "rate" => vm.limit.network == 0,
-        _ => ["firewall", "link_down", "mtu", "trunks"].contains(&name),
+        _ => ["firewall", "mtu", "trunks"].contains(&name),
     }));
 }
 
@@ -204,6 +204,9 @@ pub(super) fn parse(text: &str) -> Result<Description> {
     for (&key, &value) in sorted {
         let (file, is_cdrom) = (file_of(value), option(value, "media") == Some("cdrom"));
         match split(key) {
+            ("net", Some(_)) if option(value, "link_down").is_some_and(|down| down != "0") => {
+                vm.drop_unplugged(key)
+            }
             ("net", Some(_)) => add_nic(&mut vm, key, value),
             (bus, Some(_)) if BUSES.contains(&bus) && !is_cdrom && !is_cloud_init(file) => {
                 add_disk(&mut vm, key, value)

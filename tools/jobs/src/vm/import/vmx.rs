@@ -119,6 +119,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
     for device in devices {
         let of = |key| get(&format!("{device}.{key}"));
         match split(device) {
+            ("ethernet", _) if is(&format!("{device}.startconnected"), "false") => vm.drop_unplugged(device),
             ("ethernet", _) => {
                 let own = of("vnet").filter(|_| of("connectiontype") == Some("custom"));
                 let network = of("networkname")
@@ -132,9 +133,6 @@ pub(super) fn parse(text: &str) -> Result<Description> {
                     generated.or(of("address")),
                     of("virtualdev").unwrap_or("vlance"),
                 );
-                if is(&format!("{device}.startconnected"), "false") {
-                    vm.dropped.push(format!("that {device} was disconnected"));
-                }
             }
             (bus, numbers) if BUSES.contains(&bus) && numbers.len() == 2 => {
                 let kind = of("devicetype").unwrap_or("disk").to_ascii_lowercase();

@@ -19,7 +19,9 @@ fn text(file: &str) -> String {
 }
 
 fn read(file: &str, bytes: &[u8]) -> Result<(Description, VmSpec, ImportPlan)> {
-    ImportVm::default().plan(parser(file).unwrap(), bytes, file, &ClusterStatus::default())
+    let mut import = ImportVm::default();
+    import.choices.networks.insert("*".into(), "default".into());
+    import.plan(parser(file).unwrap(), bytes, file, &ClusterStatus::default())
 }
 
 fn facts(file: &str) -> [String; 4] {
@@ -87,6 +89,37 @@ fn each_vm_keeps_its_hardware_and_lists_what_it_loses() {
             ],
         ]
     );
+}
+
+#[test]
+fn no_card_is_connected_that_is_unmapped_or_was_unplugged() {
+    let unplugged = [
+        (
+            "<rasd:ResourceType>10<",
+            "<rasd:AutomaticAllocation>false</rasd:AutomaticAllocation><rasd:ResourceType>10<",
+        ),
+        ("<Adapter ", "<Adapter cable='false' "),
+        (
+            "ethernet0.present",
+            "ethernet0.startConnected = \"FALSE\"\nethernet0.present",
+        ),
+        ("firewall=1", "link_down=1"),
+    ];
+    for (file, (old, new)) in FILES.into_iter().zip(unplugged) {
+        let (parse, status) = (parser(file).unwrap(), ClusterStatus::default());
+        let (_, spec, plan) = ImportVm::default()
+            .plan(parse, text(file).as_bytes(), file, &status)
+            .unwrap();
+        assert!(
+            spec.networks.is_empty() && plan.refusals[0].contains("--map-network"),
+            "{file}"
+        );
+        let (_, spec, plan) = read(file, text(file).replace(old, new).as_bytes()).unwrap();
+        assert!(
+            spec.networks.is_empty() && plan.dropped.concat().contains("disconnected"),
+            "{file}"
+        );
+    }
 }
 
 #[test]
