@@ -266,7 +266,7 @@ fn generate(mut command: Command, sockets: &[PathBuf], more: &[&str]) -> Result<
     command
         .arg("bench")
         .args(sockets)
-        .args(["--json", "--core", "1"])
+        .args(["--json", "--force", "--core", "1"])
         .args(more);
     let output = command
         .stderr(Stdio::inherit())

@@ -76,7 +76,7 @@ impl Job {
         let place = Place::new();
         let text = format!("[job] ioengine=io_uring direct=1 {} ", self.0).replace(' ', "\n");
         std::fs::write(place.path("job"), text).expect("the directory should be writable");
-        let arguments = ["bench", socket, "--json", "--job", &place.str("job")];
+        let arguments = ["bench", socket, "--force", "--json", "--job", &place.str("job")];
         stdout(program.args(arguments))
     }
 

@@ -103,8 +103,13 @@ pub fn runs(arguments: &[&str]) -> String {
 }
 
 /// Runs `unibody bench` on a socket, with flags that are separated by spaces. It has to succeed. Returns its output.
+/// It overwrites any data, and makes no request beyond its load.
 pub fn bench(socket: &str, flags: &str) -> String {
-    stdout(program().args(["bench", socket]).args(flags.split(' ')))
+    stdout(
+        program()
+            .args(["bench", socket, "--force"])
+            .args(flags.split(' ')),
+    )
 }
 
 /// Fills or verifies the first `size` bytes of a volume. `mode` is `--fill` or `--verify-only`.

@@ -160,7 +160,7 @@ fn an_encrypted_disk_is_refused_on_every_way_in() {
             fingerprint: String::new(),
         };
         is_refused(
-            &head::check(&upload, None, None, &bytes(name))
+            &head::check(&upload, None, None, &bytes(name), &Caller::default())
                 .unwrap_err()
                 .to_string(),
         );
