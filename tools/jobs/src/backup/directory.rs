@@ -57,6 +57,10 @@ fn list_into(files: &mut Vec<(String, u64)>, dir: &Path, has_groups: bool) -> st
 }
 
 impl Storage for Directory {
+    fn flushes(&self) -> bool {
+        true
+    }
+
     fn create(&self) -> Result<()> {
         let dirs = ["", DATA, "index", "keys", "locks", "snapshots"];
         dirs.iter().try_for_each(|dir| make_directory(&self.0.join(dir)))

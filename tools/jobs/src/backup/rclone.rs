@@ -414,6 +414,11 @@ fn path((kind, name): Name<'_>) -> String {
 }
 
 impl Storage for Rclone {
+    fn flushes(&self) -> bool {
+        // A store of objects answers when it has one for good. rclone cannot flush the files of other servers.
+        !self.renames
+    }
+
     fn create(&self) -> Result<()> {
         self.send("POST", "?create=true", None, &[]).map(drop)
     }

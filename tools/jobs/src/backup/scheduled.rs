@@ -15,7 +15,7 @@ use super::manifest::Manifest;
 use super::repository::{Backup, Repository};
 use super::store::{Occasion, Stored, store};
 use super::tracking;
-use super::verify::verify;
+use super::verify::{read_back, verify};
 use crate::caller::Caller;
 
 /// A schedule prunes at most once in this period. A prune reads the directories of all backups, and holds up all other runs.
@@ -111,6 +111,8 @@ fn tend(
             )
         })?;
     }
+    read_back(repository, &backups, new, &mut kept, caller)
+        .context("the server has not kept the backup before, so no older one is forgotten")?;
     if times.len() == 1 || is_first_of(Period::Day, &calendar, &times) {
         let random = RandomState::new();
         let other = others.iter().min_by_key(|backup| random.hash_one(&backup.id));

@@ -26,6 +26,8 @@ pub(super) trait Storage: Send + Sync {
     fn read(&self, file: Name<'_>, range: Option<(u64, usize)>) -> Result<Vec<u8>>;
     /// Writes a file. It appears whole or not at all.
     fn write(&self, file: Name<'_>, content: &[u8]) -> Result<()>;
+    /// Whether a file that was written survives a loss of power.
+    fn flushes(&self) -> bool;
     /// Removes a file, if it is there.
     fn remove(&self, file: Name<'_>) -> Result<()>;
 }

@@ -19,9 +19,59 @@ pub(super) fn verify(
     percent: u8,
     caller: &Caller,
 ) -> Result<Verified> {
+    verify_since(repository, (backups, unlisted), None, percent, caller)
+}
+
+/// Where a server may lose what it has acknowledged, old backups must not expire in favour of the `new` one. So this keeps the
+/// backup before that, and reads back what it has added. `kept` has an entry for each of the `backups`, the oldest first.
+pub(super) fn read_back(
+    repository: &Repository,
+    backups: &[&Backup],
+    new: &Backup,
+    kept: &mut [bool],
+    caller: &Caller,
+) -> Result<()> {
+    let mut earlier = backups
+        .iter()
+        .zip(kept)
+        .rev()
+        .filter(|(backup, _)| backup.id != new.id);
+    let Some((&last, is_kept)) = earlier.next().filter(|_| !repository.flushes()) else {
+        return Ok(());
+    };
+    *is_kept = true;
+    let (_lock, before) = (
+        repository.lock_to_read()?,
+        earlier.next().map(|(backup, _)| *backup),
+    );
+    verify_since(
+        repository,
+        (std::slice::from_ref(last), Vec::new()),
+        before,
+        100,
+        caller,
+    )
+    .map(drop)
+}
+
+/// [`verify`] without the pieces that the backup `since` has too.
+fn verify_since(
+    repository: &Repository,
+    (backups, unlisted): (&[Backup], Vec<String>),
+    since: Option<&Backup>,
+    percent: u8,
+    caller: &Caller,
+) -> Result<Verified> {
     let (index, random) = (repository.checked_index(false)?, RandomState::new());
     // For each content that was read: what is wrong with it.
     let (mut known, mut read) = (BTreeMap::new(), 0);
+    if let Some(files) = since.and_then(|backup| index.files(backup).ok()) {
+        known.extend(
+            files
+                .paths()
+                .filter_map(|path| Some((files.fingerprint(path).ok()?, None))),
+        );
+    }
     let mut damaged: Vec<_> = unlisted
         .iter()
         .map(|file| format!("{file} is damaged: remove it"))

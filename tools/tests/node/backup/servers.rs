@@ -70,8 +70,59 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
                 .all(|line| line.contains("-unibody-") && !line.contains("/data/")),
         "{written:#?}"
     );
-    scene.repository = scene.place.str("repository");
+    let remote = std::mem::replace(&mut scene.repository, scene.place.str("repository"));
     scene.restic(&["check", "--read-data"]);
+    scene.repository = remote;
+    check_read_back(&scene);
+}
+
+/// SFTP flushes nothing, so a backup expires only after a later one was read back.
+fn check_read_back(scene: &Scene) {
+    let packs = || {
+        stdout(
+            Command::new("find")
+                .arg(scene.place.path("repository/data"))
+                .args(["-type", "f"]),
+        )
+    };
+    let run = |seed| {
+        scene.write_bytes(0, 1 << 20, seed);
+        // A new schedule is due at once.
+        scene.node.run(&["backup", "schedule", "v", "--weekly", "1"]);
+        let error = super::last_run(&scene.node)["error"].to_string();
+        scene.node.run(&["backup", "schedule", "v", "--off"]);
+        let list = scene.node.json(&["backup", "list"]);
+        (
+            error,
+            Vec::from_iter(
+                unibody_harness::each(&list)
+                    .filter(|backup| backup["scheduled"] == true)
+                    .map(|backup| backup["id"].clone()),
+            ),
+        )
+    };
+    run(7);
+    let (_, two) = run(8);
+    let before = packs();
+    let (error, next) = run(9);
+    assert_eq!(
+        (&*error, two.len(), next.len(), &next[0]),
+        ("null", 2, 2, &two[1])
+    );
+
+    // After a loss of power, the last files have their size and not their data.
+    for pack in packs().lines().filter(|pack| !before.contains(pack)) {
+        let mut bytes = std::fs::read(pack).unwrap();
+        if let Some(data) = bytes.get_mut(4096..8192) {
+            data.fill(0);
+            std::fs::write(pack, bytes).unwrap();
+        }
+    }
+    let (error, last) = run(10);
+    assert!(
+        error.contains("has not kept") && last.starts_with(&next),
+        "{error}"
+    );
 }
 
 #[test]

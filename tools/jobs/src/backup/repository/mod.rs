@@ -192,6 +192,11 @@ fn closed(backend: &Arc<Backend>) -> Result<rustic_core::Repository<()>> {
 }
 
 impl Repository {
+    /// Whether what was written survives a loss of power on its server.
+    pub(super) fn flushes(&self) -> bool {
+        self.backend.storage.flushes()
+    }
+
     /// Opens a repository. If there is none, it is made if `may_create` says so, and otherwise the result is `None`.
     pub(super) fn open(
         secrets: &BackupRepository,
