@@ -35,15 +35,13 @@ fn security(mail: &Mail) -> String {
                 .parse()
                 .is_ok_and(|address: std::net::IpAddr| address.is_loopback())
     });
-    match (
-        mail.user.as_ref().zip(mail.password.as_ref()),
-        mail.tls.or(is_local.then_some(MailTls::Unverified)),
-    ) {
+    match (mail.user.as_ref().zip(mail.password.as_ref()), mail.tls) {
         (Some((user, password)), _) => curl_option("user", &format!("{user}:{}", password.0)) + "ssl-reqd\n",
         _ if mail.certificate.is_some() => "ssl-reqd\n".into(),
-        (_, None) => "ssl\n".into(),
-        (_, Some(MailTls::Unverified)) => "ssl\ninsecure\n".into(),
         (_, Some(MailTls::Off)) => String::new(),
+        _ if is_local => "ssl\ninsecure\n".into(),
+        (_, None) => "ssl-reqd\n".into(),
+        (_, Some(MailTls::Unverified)) => "ssl-reqd\ninsecure\n".into(),
     }
 }
 
@@ -157,6 +155,9 @@ pub(crate) async fn deliver(channel: &Channel, message: &Message, now: u64) -> R
         Some(("60", why)) if matches!(channel, Channel::Mail(_)) => {
             Err(line(why) + ": give the server's certificate, or accept any")
         }
+        Some(("64", why)) if matches!(channel, Channel::Mail(Mail { user: None, .. })) => {
+            Err(line(why) + ": enable it on the server, or send unencrypted with --tls off")
+        }
         Some((_, why)) => {
             let refusal = said
                 .lines()
@@ -167,5 +168,30 @@ pub(crate) async fn deliver(channel: &Channel, message: &Message, now: u64) -> R
             })))
         }
         None => Err(format!("the server has answered with the status {code}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn mail_leaves_the_machine_without_starttls_only_on_request() {
+        for (server, tls, options) in [
+            ("smtp://mail.example.com", None, "ssl-reqd\n"),
+            (
+                "smtp://mail.example.com",
+                Some("unverified"),
+                "ssl-reqd\ninsecure\n",
+            ),
+            ("smtp://mail.example.com", Some("off"), ""),
+            ("smtp://127.0.0.1:25", None, "ssl\ninsecure\n"),
+        ] {
+            let mail =
+                json!({ "to": "a@example.com", "from": "b@example.com", "server": server, "tls": tls });
+            assert_eq!(security(&serde_json::from_value(mail).unwrap()), options);
+        }
     }
 }
