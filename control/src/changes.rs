@@ -110,10 +110,11 @@ fn settings(state: &State, command: &Command) -> Settings {
         }
         Command::EditNetwork { name, .. }
         | Command::SetInterfaces { name, .. }
+        | Command::Access(AccessCommand::Network(name, _))
         | Command::SetStrict { name, .. } => one(
             format!("network {name}"),
             (state.networks.get(name))
-                .map(|network| json!({ "kind": network.kind, "strict": network.strict })),
+                .map(|network| json!({ "kind": network.kind, "strict": network.strict, "reaches_storage": network.reaches_storage, "needs_encryption": network.needs_encryption })),
         ),
         Command::Layout(LayoutCommand::SetDiskClass { disk, .. } | LayoutCommand::DiskClass { disk, .. }) => {
             one(

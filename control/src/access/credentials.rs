@@ -177,6 +177,7 @@ mod tests {
             role: Role::Viewer,
             hash: digest(&token),
             until: Some(100),
+            maker: None,
         };
         state
             .apply(&Command::Access(AccessCommand::AddToken("c.d".into(), record)))

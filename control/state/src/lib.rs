@@ -110,7 +110,7 @@ pub use vms::migration::{
     PAUSE_LIMITS_MS, PAUSE_MAX_MS, Verdict, VmMove,
 };
 pub use vms::networks::{
-    DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, TUNNEL_PORT, VLANS,
+    DEFAULT_NETWORK, MTUS, NAT_MTU, NETWORKS_MAX, Network, NetworkKind, NetworkRights, TUNNEL_PORT, VLANS,
 };
 pub use vms::nics::{Link, NICS_MAX, Nic, NicSpec, PUBLISH_MAX, Publish, VmOptions, legacy_nics};
 pub use vms::rules::VmRules;

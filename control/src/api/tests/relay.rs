@@ -53,6 +53,8 @@ impl Pair {
             id: 1,
             kind,
             last: None,
+            reaches_storage: false,
+            needs_encryption: false,
         };
         let vm = serde_json::from_value(vm).unwrap();
         pair.change(|state| {

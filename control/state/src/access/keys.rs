@@ -11,7 +11,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AccessCommand, Applied, FORMAT_WITH_KEYS, NODES_MAX, NodeId, Proof, Refused, Secret, State, check_range,
+    AccessCommand, Applied, Disk, FORMAT_WITH_KEYS, NODES_MAX, NodeId, Proof, Refused, Secret, State,
+    check_range,
 };
 
 /// So many of the latest secrets are kept, to be shown to nodes that have missed rotations.
@@ -43,6 +44,9 @@ pub struct Keys {
     pub was_plain: bool,
     /// The tunnels of NAT networks go through WireGuard.
     pub encrypts_tunnels: bool,
+    /// The disks that are known to be encrypted. Some may have been removed. Since format 28.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub encrypted: BTreeSet<Disk>,
 }
 
 /// A change of [`Keys`].
@@ -162,6 +166,21 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Whether one of the disks is known to be encrypted.
+    pub fn has_encrypted_disk(&self) -> bool {
+        self.keys
+            .encrypted
+            .iter()
+            .any(|disk| self.disks.contains_key(disk))
+    }
+
+    /// Notes that a disk is encrypted, which its node may be about to add.
+    pub(crate) fn note_encrypted(&mut self, disk: Disk) {
+        let encrypted = &mut Arc::make_mut(&mut self.keys).encrypted;
+        encrypted.retain(|disk| self.disks.contains_key(disk));
+        encrypted.insert(disk);
     }
 
     /// Forgets the key of a node that is being removed, and remembers that it knows the secret.

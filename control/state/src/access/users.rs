@@ -2,7 +2,8 @@
 //!
 //! * Passwords, invitations and named tokens are kept as hashes.
 //! * A session is not stored. It is valid while its user has the same epoch, and has not revoked it.
-//! * The tasks of a credential are cancelled when it is removed, reset, or given a lower role.
+//! * The tasks of a credential are cancelled when it is removed, reset, or given a lower role. So are the tokens that a user
+//!   has made, since format 28.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Applied, Refused, State, check_limit, check_range, is_name};
+use crate::{
+    Applied, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_USERS, NetworkRights, Refused, State, check_limit,
+    check_range, is_name,
+};
 
 /// Limit on the users, on the named tokens, and on each list of [`OperatorRights`].
 const ENTRIES_MAX: usize = 1000;
@@ -92,6 +96,9 @@ pub struct NamedToken {
     pub hash: Secret,
     /// Its end, seconds since 1970.
     pub until: Option<u64>,
+    /// The user with whom it ends. Empty if the API token has made it. Tokens from before format 28 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<String>,
 }
 
 /// How events and tasks name a named token. No user can have such a name.
@@ -195,12 +202,24 @@ pub enum AccessCommand {
     Web(Box<WebCertificates>),
     /// Installs or removes the admin's certificate.
     Own(Option<Certified>),
+    /// Changes what the NAT network with this name may do. Since format 28.
+    Network(String, NetworkRights),
+    /// Records that the removed node with this name has erased its secrets. Since format 28.
+    Erased(String),
+    /// Records that a disk is encrypted. Since format 28.
+    Encrypted(crate::Disk),
 }
 
 impl AccessCommand {
     /// See [`Command::format`](crate::Command::format).
     pub(crate) fn format(&self) -> u32 {
-        crate::FORMAT_WITH_USERS
+        match self {
+            AccessCommand::AddToken(_, NamedToken { maker: Some(_), .. })
+            | AccessCommand::Network(..)
+            | AccessCommand::Encrypted(_)
+            | AccessCommand::Erased(_) => FORMAT_WITH_SAFE_DEFAULTS,
+            _ => FORMAT_WITH_USERS,
+        }
     }
 }
 
@@ -271,10 +290,25 @@ impl State {
             AccessCommand::User(name, change) => {
                 if access.change_user(name, change)? {
                     self.cancel_tasks_of(name);
+                    self.end_tokens_of(name)?;
                 }
             }
             AccessCommand::AddToken(name, token) => {
                 check_new(&access.tokens, name, "token")?;
+                // The maker may have lost their rights since they asked.
+                let is_admin = |user: &String| {
+                    access
+                        .users
+                        .get(user)
+                        .is_some_and(|user| user.role == Role::Admin)
+                };
+                if let Some(user) = token
+                    .maker
+                    .as_ref()
+                    .filter(|user| !user.is_empty() && !is_admin(user))
+                {
+                    return Err(Refused::overtaken(user));
+                }
                 access.tokens.insert(name.clone(), token.clone());
             }
             AccessCommand::RemoveToken(name) => {
@@ -309,8 +343,22 @@ impl State {
             }
             AccessCommand::Web(web) => access.web = Some((**web).clone()),
             AccessCommand::Own(own) => access.own.clone_from(own),
+            AccessCommand::Network(name, rights) => return self.set_network_rights(name, *rights),
+            AccessCommand::Encrypted(disk) => self.note_encrypted(*disk),
+            AccessCommand::Erased(name) => {
+                Arc::make_mut(&mut self.keys).removed.remove(name);
+            }
         }
         Ok(Applied::Done)
+    }
+
+    fn end_tokens_of(&mut self, user: &str) -> Result<(), Refused> {
+        let tokens = self.access.tokens.iter();
+        let own = tokens.filter(|(_, token)| token.maker.as_deref() == Some(user));
+        for name in Vec::from_iter(own.map(|(name, _)| name.clone())) {
+            self.apply_access(&AccessCommand::RemoveToken(name))?;
+        }
+        Ok(())
     }
 
     /// Closes a network that was deleted, so that another one with its name is not open to operators.

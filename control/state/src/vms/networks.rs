@@ -44,6 +44,24 @@ pub struct Network {
     /// A guest can send only from its own MAC, and in a NAT network only from its own address.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub strict: bool,
+    /// The guests of a NAT network reach the nodes' storage network, and the NFS of repositories. Since format 28.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub reaches_storage: bool,
+    /// A NAT network has no tunnel while the cluster does not encrypt those. Since format 28.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub needs_encryption: bool,
+}
+
+/// What a NAT network may do only if an admin allows it. What is absent stays as it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkRights {
+    /// Its guests reach the nodes' storage network, and the NFS of repositories, with the address of their node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<bool>,
+    /// Its tunnel is not encrypted until all servers have WireGuard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plain_tunnel: Option<bool>,
 }
 
 /// How a network is connected.
@@ -161,12 +179,15 @@ impl State {
             id = id % ID_MAX + 1;
         }
         let (kind, last) = (kind.clone(), None);
-        let strict = self.format >= crate::FORMAT_WITH_KEYS && matches!(kind, NetworkKind::Nat { .. });
+        let is_nat = matches!(kind, NetworkKind::Nat { .. });
+        let is_safe = self.format >= crate::FORMAT_WITH_SAFE_DEFAULTS;
         let network = Network {
             id,
             kind,
             last,
-            strict,
+            strict: is_safe || is_nat && self.format >= crate::FORMAT_WITH_KEYS,
+            reaches_storage: false,
+            needs_encryption: is_safe && is_nat,
         };
         self.check_network(name, &network)?;
         self.check_against_nodes(name, &network)?;
@@ -217,6 +238,30 @@ impl State {
         }
         self.networks.insert(name.to_owned(), network);
         Ok(Applied::Done)
+    }
+
+    pub(crate) fn set_network_rights(
+        &mut self,
+        name: &str,
+        rights: NetworkRights,
+    ) -> Result<Applied, Refused> {
+        let mut network = self.network(name)?.clone();
+        if network.subnet().is_none() {
+            return Err(Refused::Invalid(format!(
+                "network {name} is bridged, so the nodes neither route nor tunnel it: this is only for a NAT network"
+            )));
+        }
+        network.reaches_storage = rights.storage.unwrap_or(network.reaches_storage);
+        network.needs_encryption = rights
+            .plain_tunnel
+            .map_or(network.needs_encryption, |is_plain| !is_plain);
+        self.networks.insert(name.to_owned(), network);
+        Ok(Applied::Done)
+    }
+
+    /// Whether a network must have no tunnel yet, because that would not be encrypted.
+    pub fn awaits_encryption(&self, network: &Network) -> bool {
+        network.needs_encryption && !self.keys.encrypts_tunnels
     }
 
     pub(crate) fn set_interfaces(
@@ -357,5 +402,41 @@ impl State {
                 .map_err(|why| format!("network {name}: {why}"))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::numbered_node;
+    use crate::{Command, FORMAT_WITH_SAFE_DEFAULTS};
+
+    #[test]
+    fn only_networks_from_the_safe_format_on_begin_strict_and_without_a_plain_tunnel() {
+        for (format, is_safe) in [
+            (FORMAT_WITH_SAFE_DEFAULTS - 1, false),
+            (FORMAT_WITH_SAFE_DEFAULTS, true),
+        ] {
+            let kind = NetworkKind::Bridge {
+                interface: "eth1".into(),
+                exceptions: BTreeMap::new(),
+                vlan: None,
+            };
+            let mut state = State::default();
+            state.apply_all([
+                numbered_node(1, 1),
+                Command::UseFormat { format },
+                Command::CreateNetwork {
+                    name: "lan".into(),
+                    kind,
+                    random: 1,
+                },
+                Command::UseFormat {
+                    format: crate::FORMAT,
+                },
+            ]);
+            assert_eq!(state.networks["lan"].strict, is_safe);
+            assert_eq!(state.awaits_encryption(&state.networks[DEFAULT_NETWORK]), is_safe);
+        }
     }
 }

@@ -34,6 +34,7 @@ fn access() -> Vec<AccessCommand> {
                 role: Role::Viewer,
                 hash: secret(),
                 until: Some(9),
+                maker: None,
             },
         )
     };
