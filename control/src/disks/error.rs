@@ -32,6 +32,11 @@ pub enum DiskError {
         /// Why not, and what to do.
         why: String,
     },
+    /// A new disk that is to stay plain would join encrypted ones.
+    #[error(
+        "{0} is not encrypted, unlike other disks, and any volume could get a plain copy there: format it again without --plain"
+    )]
+    PlainAmongEncrypted(String),
     /// Formatting failed.
     #[error("formatting {name} failed")]
     Format {

@@ -18,8 +18,7 @@ use unibody_dataplane::store::{FormatError, FormatOptions, Store};
 
 use super::erase::erase;
 use super::label::Label;
-use super::{DiskError, signatures};
-use crate::random::random;
+use super::{DiskError, Encryption, signatures};
 
 /// Formats a file or block device. With `size`, a missing file is created, and a smaller one is enlarged.
 ///
@@ -31,11 +30,11 @@ pub fn format_disk(
     journal: Option<u64>,
     force: bool,
 ) -> Result<DiskUuid, DiskError> {
-    format_with_progress(path, size, journal, force, false, &mut |_, _| {})
+    format_with_progress(path, size, journal, force, Encryption::default(), &mut |_, _| {})
 }
 
 /// [`format_disk`], with progress reports: `progress(done, all)`, in bytes, for each pass over the disk.
-/// With `encrypt`, the first node that opens the disk gives it a key.
+/// An encrypted disk gets its key from the first node that opens it.
 ///
 /// # Errors
 /// See [`format_disk`].
@@ -44,7 +43,7 @@ pub fn format_with_progress(
     size: Option<u64>,
     journal: Option<u64>,
     force: bool,
-    encrypt: bool,
+    encryption: Encryption,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<DiskUuid, DiskError> {
     let size_change = match size {
@@ -53,14 +52,14 @@ pub fn format_with_progress(
         Some(size) => Some(SizeChange::apply(path, size, force)?),
         None => None,
     };
-    let uuid = DiskUuid(random());
+    let uuid = encryption.draw_uuid();
     let options = FormatOptions {
         uuid,
         journal_bytes: journal,
         force,
         already_zero: false,
     };
-    let formatted = format(path, size, &options, encrypt, progress);
+    let formatted = format(path, size, &options, encryption == Encryption::On, progress);
     if let (Err(_), Some(size_change)) = (&formatted, size_change) {
         size_change.undo(path);
     }
@@ -116,14 +115,27 @@ fn format(
         };
         refuse_known(found, path)?;
     }
+    replace(&name, &mut opened, options, encrypt, progress)
+}
+
+/// Erases what a disk has, as far as that is quick, and writes a new disk.
+pub(super) fn replace(
+    name: &str,
+    opened: &mut OpenDisk,
+    options: &FormatOptions,
+    encrypt: bool,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), DiskError> {
+    let name = name.to_owned();
     let failed = |source| DiskError::Format {
         name: name.clone(),
         source,
     };
+    let disk = opened.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
     Store::unformat(disk, options).map_err(failed)?;
     let options = FormatOptions {
         force: true,
-        already_zero: erase(&mut opened, progress).map_err(|error| failed(error.into()))?,
+        already_zero: erase(opened, progress).map_err(|error| failed(error.into()))?,
         ..*options
     };
     let disk = opened.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
@@ -481,9 +493,14 @@ mod tests {
         File::create(&grown).unwrap();
         for path in [&made, &grown] {
             let mut seen = Vec::new();
-            format_with_progress(path, Some(64 * MIB), None, false, false, &mut |done, all| {
-                seen.push((done, all))
-            })
+            format_with_progress(
+                path,
+                Some(64 * MIB),
+                None,
+                false,
+                Encryption::default(),
+                &mut |done, all| seen.push((done, all)),
+            )
             .unwrap();
             assert_eq!(std::fs::metadata(path).unwrap().len(), 64 * MIB);
             assert!(

@@ -2,7 +2,8 @@
 //!
 //! * `format`, `erase`, `signatures`: format a disk, unless something else is on the device
 //! * `open`, `error`: open or check a disk; `peek`: read one for a rescue; `close`: close all disks in order
-//! * `label`: what makes a disk an encrypted one; `growth`: notices that its device has grown
+//! * `label`: what makes a disk an encrypted one; `follow`: when a new one becomes that
+//! * `growth`: notices that its device has grown
 //! * `disk`: the state of one disk; `faults`: inject faults, for drills
 //! * `positions`: the last known position of each disk, so that an older copy of it is detected
 //! * `seek`: searches for disks that are no longer at their path
@@ -14,6 +15,7 @@ mod disk;
 mod erase;
 mod error;
 mod faults;
+mod follow;
 mod format;
 mod growth;
 mod label;
@@ -31,6 +33,8 @@ pub(crate) use disk::{NodeDisk, Phase, absolute_path, file_path, wait_until_rele
 pub use error::DiskError;
 pub(crate) use error::OlderCopy;
 pub(crate) use faults::inject;
+pub use follow::Encryption;
+pub(crate) use follow::{Keying, NewDisks};
 pub use format::{format_disk, format_with_progress, space_warning};
 pub(crate) use growth::growth_advice;
 pub use label::identify;

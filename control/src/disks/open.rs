@@ -16,8 +16,9 @@ use unibody_dataplane::store::{
 };
 use unibody_dataplane::wire::frame::SEALED_MAX;
 
+use super::follow::{Keying, follow};
 use super::growth::Growth;
-use super::label::{Label, Masters};
+use super::label::Label;
 use super::positions::KnownDisks;
 use super::write_cache::WriteCache;
 use super::{DiskContents, DiskError, file_path};
@@ -120,7 +121,7 @@ pub(crate) fn open(
     cache_bytes: usize,
     faults: bool,
     known: &KnownDisks,
-    masters: Masters<'_>,
+    keying: Keying<'_>,
     upgrade: bool,
 ) -> Result<Opened, DiskError> {
     let mut disk = OpenDisk::open(&spec.backend)?;
@@ -154,6 +155,9 @@ pub(crate) fn open(
         });
     }
     let memory = info.kind == DiskKind::Memory;
+    if !memory {
+        follow(name, &mut disk, known, keying.new_disks)?;
+    }
     let blocks = disk
         .blocks()
         .ok_or_else(|| DiskError::NotAFile(name.to_owned()))?;
@@ -169,7 +173,7 @@ pub(crate) fn open(
             source,
         })?;
     }
-    let unlock = |label: Label, blocks| Ok((label, label.unlock(blocks, masters)?));
+    let unlock = |label: Label, blocks| Ok((label, label.unlock(blocks, keying.masters)?));
     let unlocked = Label::find(blocks)
         .map(|label| unlock(label, &mut *blocks))
         .transpose()

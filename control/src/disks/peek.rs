@@ -21,6 +21,16 @@ struct Overlay<'a> {
     blocks: BTreeMap<u64, Vec<u8>>,
 }
 
+impl<'a> Overlay<'a> {
+    fn on(device: &'a mut dyn BlockIo) -> Self {
+        Overlay {
+            device,
+            zeroed: Vec::new(),
+            blocks: BTreeMap::new(),
+        }
+    }
+}
+
 impl BlockIo for Overlay<'_> {
     fn size(&self) -> u64 {
         self.device.size()
@@ -62,6 +72,26 @@ impl BlockIo for Overlay<'_> {
     }
 }
 
+/// Whether a plain disk has never had a volume or a ledger.
+pub(super) fn is_empty(device: &mut dyn BlockIo) -> bool {
+    let mut overlay = Overlay::on(device);
+    let Ok((store, report)) = Store::open(&mut overlay, &options()) else {
+        return false;
+    };
+    let ledger = Ledger::read(&store.read_ledger(&mut overlay)).summary();
+    report.chunks == 0
+        && !report.suspect
+        && DiskContents::read(&store).seals.is_empty()
+        && ledger.last.is_none()
+}
+
+fn options() -> OpenOptions {
+    OpenOptions {
+        boot: BootId(crate::random::random()),
+        ..OpenOptions::default()
+    }
+}
+
 /// What a disk has.
 pub(crate) struct Peeked {
     pub(crate) disk: Disk,
@@ -76,11 +106,7 @@ pub(crate) fn peek(spec: &DiskSpec, key: &RecoveryKey) -> Result<Option<Peeked>,
     };
     let mut disk = OpenDisk::open(&spec.backend)?;
     let device = disk.blocks().ok_or_else(|| DiskError::NotAFile(name.clone()))?;
-    let mut overlay = Overlay {
-        device,
-        zeroed: Vec::new(),
-        blocks: BTreeMap::new(),
-    };
+    let mut overlay = Overlay::on(device);
     let (xts, mut decrypted);
     let blocks: &mut dyn BlockIo = match Label::find(&mut overlay) {
         None => &mut overlay,
@@ -98,11 +124,7 @@ pub(crate) fn peek(spec: &DiskSpec, key: &RecoveryKey) -> Result<Option<Peeked>,
             &mut decrypted
         }
     };
-    let options = OpenOptions {
-        boot: BootId(crate::random::random()),
-        ..OpenOptions::default()
-    };
-    let (store, report) = Store::open(blocks, &options).map_err(|source| DiskError::Store {
+    let (store, report) = Store::open(blocks, &options()).map_err(|source| DiskError::Store {
         name,
         uuid: None,
         source,

@@ -1,9 +1,10 @@
 //! Asks the nodes what the leader needs to know, and adjusts the networks to their answers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibody_state::{Command, NetworkKind, State};
+use unibody_state::{AccessCommand, Command, FORMAT_WITH_SAFE_DEFAULTS, NetworkKind, State};
 
 use crate::cluster::Reports;
 use crate::cluster::handle::ClusterHandle;
@@ -26,7 +27,12 @@ pub(crate) async fn collect_disk_reports(handle: ClusterHandle, reports: Arc<Rep
             let reported = handle.disk_reports(&view.state).await;
             reports.record(&view.state, &reported);
             let edits = mtu_corrections(&view.state, &reported);
-            for edit in edits.into_iter().chain(encryption(&view.state, &reported)) {
+            let notes = encrypted_disks(&view.state, &reported);
+            for edit in edits
+                .into_iter()
+                .chain(encryption(&view.state, &reported))
+                .chain(notes)
+            {
                 // If this fails, the next round tries again.
                 handle.propose(edit).await.ok();
             }
@@ -58,6 +64,17 @@ fn encryption(state: &State, reported: &Reported) -> Option<Command> {
     };
     (!state.keys.encrypts_tunnels && state.servers().all(|(node, _)| can(node)))
         .then_some(Command::Keys(unibody_state::KeyCommand::EncryptTunnels))
+}
+
+/// The commands that record the encrypted disks that nodes have opened before the format could say so.
+fn encrypted_disks(state: &State, reported: &Reported) -> Vec<Command> {
+    let all = reported.values().flat_map(|status| &status.disks);
+    let encrypted = BTreeSet::from_iter(all.filter(|disk| disk.encrypted).map(|disk| &disk.uuid));
+    let unnoted = (state.disks.keys())
+        .filter(|disk| state.format >= FORMAT_WITH_SAFE_DEFAULTS && !state.keys.encrypted.contains(disk));
+    let due = unnoted.filter(|disk| encrypted.contains(&disk.to_string()));
+    due.map(|disk| Command::Access(AccessCommand::Encrypted(*disk)))
+        .collect()
 }
 
 /// The commands that lower the MTU of NAT networks to what all nodes can carry, as far as the state allows that now.

@@ -6,11 +6,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use unibody_client::Target;
 use unibody_client::local_request::Fault;
-use unibody_client::status::plain_among_encrypted;
 use unibody_client::tasks::{Device, DiskAdding, Work};
 use unibody_client::text::size;
+use unibody_control::disks::Encryption;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_dataplane::store::Verdict;
 use unibody_jobs::task::Files;
@@ -132,7 +131,7 @@ pub(crate) struct AddArgs {
     /// With --format-first: create a file of this size.
     #[arg(long, value_parser = parse_size, requires = "format")]
     size: Option<u64>,
-    /// With --format-first: encrypt it.
+    /// With --format-first: encrypt it even if no other disk is encrypted, and no recovery key was exported.
     #[arg(long, requires = "format")]
     encrypt: bool,
     #[command(flatten)]
@@ -204,7 +203,6 @@ pub(crate) fn run(command: DiskCommand, out: Out) -> Result<ExitCode> {
             let spec = super::node::absolute(&spec)?;
             let target = node.target()?;
             target.replace_disk(&disk, spec.clone(), lost)?;
-            warn_of_plain(&target);
             let lines = if lost {
                 super::salvage::after_loss(&target).collect()
             } else {
@@ -275,7 +273,13 @@ pub(super) fn format_blank(
         crate::flags::whole_disk_path(&path)? == path,
         "give the absolute path that {spec} has on its node"
     );
-    let formatted = unibody_control::disks::format_with_progress(&path, size, None, false, encrypt, progress);
+    let encryption = if encrypt {
+        Encryption::On
+    } else {
+        Encryption::AsItsNode
+    };
+    let formatted =
+        unibody_control::disks::format_with_progress(&path, size, None, false, encryption, progress);
     formatted
         .map(drop)
         .with_context(|| format!("{} was not formatted", path.display()))
@@ -304,7 +308,6 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
             let added = args
                 .detach
                 .run(&mut client, &work, &Files::default(), &out.caller(), out)?;
-            warn_of_plain(&target);
             return added.map_or(Ok(()), |added| out.done("", &added));
         }
         // Nothing is formatted for a node that does not answer.
@@ -317,14 +320,7 @@ fn add(args: AddArgs, out: Out) -> Result<()> {
         formatted?;
     }
     let added = target.add_disk(args.on.as_deref(), spec)?;
-    warn_of_plain(&target);
     out.done("", &added)
-}
-
-fn warn_of_plain(target: &Target) {
-    // The disk was added, so the command does not fail for this.
-    let (disks, _) = target.disks_and_volumes().unwrap_or_default();
-    output::warn(plain_among_encrypted(&disks));
 }
 
 fn check(path: &std::path::Path, out: Out) -> Result<ExitCode> {

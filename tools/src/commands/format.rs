@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use unibody_control::disks::{format_with_progress, same_path, space_warning};
+use unibody_control::disks::{Encryption, format_with_progress, same_path, space_warning};
 
 use crate::flags::text_path;
 use crate::output::progress::Bar;
@@ -26,13 +26,17 @@ pub(crate) struct FormatArgs {
     /// Format it even if it has data. The data is lost.
     #[arg(long)]
     force: bool,
-    /// Encrypt it. The first node that opens it keeps its key in the control state: without that, its data is lost.
+    /// Encrypt it in any case. Without the control state or a recovery key, its data is lost [default: the first node that opens it
+    /// encrypts it if another disk is encrypted, or a recovery key was exported].
     #[arg(long)]
     encrypt: bool,
+    /// Never encrypt it. It cannot be added among encrypted disks.
+    #[arg(long, conflicts_with = "encrypt")]
+    plain: bool,
 }
 
 /// Calls `work` with each number below `count`. Each call has a thread, since it waits for a device.
-pub(super) fn side_by_side<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Result<Vec<T>> {
+fn side_by_side<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Result<Vec<T>> {
     // To rayon, zero threads mean one for each core.
     if count == 0 {
         return Ok(Vec::new());
@@ -51,6 +55,11 @@ pub(super) fn run(args: &FormatArgs, out: Out) -> Result<()> {
         [path] => format!("formatting {}", path.display()),
         _ => format!("formatting {} disks", paths.len()),
     };
+    let encryption = match (args.encrypt, args.plain) {
+        (true, _) => Encryption::On,
+        (_, true) => Encryption::Off,
+        _ => Encryption::AsItsNode,
+    };
     let shown = Mutex::new((Bar::new(&what, out), vec![0; paths.len()]));
     let results = side_by_side(paths.len(), |n| {
         let mut progress = |done: u64, total: u64| {
@@ -63,7 +72,7 @@ pub(super) fn run(args: &FormatArgs, out: Out) -> Result<()> {
             args.size,
             args.journal,
             args.force,
-            args.encrypt,
+            encryption,
             &mut progress,
         )
         .with_context(|| format!("{} was not formatted", paths[n].display()))

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal};
 use unibody_client::Target;
 use unibody_client::recovery::KeyExport;
 use unibody_client::text::read_file;
@@ -22,7 +23,6 @@ use unibody_control::trust::JoinToken;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
 use unibody_state::{Refused, is_name};
 
-use super::format::side_by_side;
 use super::node;
 use super::node::PORT;
 use crate::daemon::node::join_token;
@@ -48,8 +48,14 @@ pub(crate) struct WizardArgs {
 
 struct Disk {
     path: String,
-    /// The flags of `disk format`, unless the disk is kept.
-    format: Option<&'static [&'static str]>,
+    /// `None` if the disk is kept.
+    format: Option<Format>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Encrypt,
+    Erase,
 }
 
 /// Repeats a question until `parse` accepts the answer. An empty answer stands for `default`.
@@ -151,9 +157,6 @@ fn ask_disks() -> Result<Vec<Disk>> {
     eprintln!(
         "A disk with a file system or partitions is refused. Erase it first with `unibody disk format --force`, and answer `keep`."
     );
-    eprintln!(
-        "The keys of encrypted disks are in the directory of every node. Export a recovery key afterwards: without either, the data is lost."
-    );
     let mut disks: Vec<Disk> = Vec::new();
     loop {
         let path = ask("A disk for volumes, or nothing to go on", "", |answer| {
@@ -175,11 +178,11 @@ fn ask_disks() -> Result<Vec<Disk>> {
             return Ok(disks);
         };
         let question = format!(
-            "{path}: erase all data and `encrypt` it (advised), only `erase` it, `keep` what `unibody disk format` made, or `skip` it"
+            "{path}: erase all data and `encrypt` it (advised), `erase` it and encrypt it only if other disks are, `keep` what `unibody disk format` made, or `skip` it"
         );
         let format = ask(&question, "skip", |answer| match answer {
-            "encrypt" => Ok(Some(Some(&["--encrypt"][..]))),
-            "erase" => Ok(Some(Some(&[][..]))),
+            "encrypt" => Ok(Some(Some(Format::Encrypt))),
+            "erase" => Ok(Some(Some(Format::Erase))),
             "keep" => node::check_formatted(Path::new(&path)).map(|()| Some(None)),
             "skip" => Ok(None),
             _ => bail!("answer encrypt, erase, keep or skip"),
@@ -214,6 +217,34 @@ fn execute(words: &[&str], input: &str) -> Result<()> {
         "`{line}` failed. The commands before it are done: go on from there"
     );
     Ok(())
+}
+
+/// Exports the recovery key of a new cluster. A node that is not running yet runs meanwhile.
+fn export_key(dir: &Path, is_running: bool) -> Result<String> {
+    let export = || {
+        anyhow::Ok(
+            Target::Cluster(client_of(dir)?)
+                .export_key(KeyExport::default())?
+                .key
+                .0,
+        )
+    };
+    if is_running {
+        return export();
+    }
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["node", "run", "--dir"]).arg(dir);
+    let mut node = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    // It prints a line when it is ready.
+    let ready = node
+        .stdout
+        .as_mut()
+        .context("its output is piped")?
+        .read_exact(&mut [0]);
+    let key = ready.context("the node has not started").and_then(|()| export());
+    rustix::process::kill_process(Pid::from_child(&node), Signal::TERM)?;
+    node.wait()?;
+    key
 }
 
 /// Asks for the key, and becomes `cluster rescue`.
@@ -292,7 +323,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
 
     let mut create = match token {
         Some(_) => vec!["unibody", "node", "join", "-"],
-        None => vec!["unibody", "node", "init", "--tls-only"],
+        None => vec!["unibody", "node", "init"],
     };
     create.extend([
         "--setup-only",
@@ -306,44 +337,46 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     create.extend(web.iter().flat_map(|web| ["--web-address", web]));
     create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
     create.extend(args.witness.then_some("--witness"));
-    let formats = Vec::from_iter([&["--encrypt"][..], &[]].into_iter().filter_map(|flags| {
-        let chosen = disks.iter().filter(|disk| disk.format == Some(flags));
-        let paths = Vec::from_iter(chosen.map(|disk| disk.path.as_str()));
-        (!paths.is_empty()).then(|| [&["unibody", "disk", "format"], &paths[..], flags].concat())
-    }));
-    let mut steps = vec![create];
+    let encrypts = disks.iter().any(|disk| disk.format == Some(Format::Encrypt));
+    let erased = Vec::from_iter(
+        disks
+            .iter()
+            .filter(|disk| disk.format.is_some())
+            .map(|disk| disk.path.as_str()),
+    );
+    let mut steps = Vec::new();
+    if !erased.is_empty() {
+        steps.push(
+            [
+                &["unibody", "disk", "format"],
+                &erased[..],
+                encrypts.then_some("--encrypt").as_slice(),
+            ]
+            .concat(),
+        );
+    }
+    steps.push(create);
     steps.extend(start.then(|| vec!["systemctl", "enable", "--now", "unibody"]));
     eprintln!("");
-    formats
-        .iter()
-        .chain(&steps)
-        .for_each(|step| eprintln!("    {}", step.join(" ")));
+    steps.iter().for_each(|step| eprintln!("    {}", step.join(" ")));
     ensure!(confirm("Run these commands?", "no")?, "nothing was changed");
     // The token goes by the standard input, because every user of the machine can see a command line.
     let token = token.map(|token| token.to_string()).unwrap_or_default();
-    for formatted in side_by_side(formats.len(), |n| execute(&formats[n], ""))? {
-        formatted?;
-    }
     steps.iter().try_for_each(|step| execute(step, &token))?;
 
-    // Only a person is asked, because scripts give a fixed list of answers.
-    if start
-        && token.is_empty()
-        && output::confirm(
-            "Print the recovery key? Keep it elsewhere: it rescues the cluster from its data disks.",
-        )?
-    {
-        eprintln!(
-            "\n{}\n",
-            Target::Cluster(client_of(dir)?)
-                .export_key(KeyExport::default())?
-                .key
-                .0
-        );
-    } else if token.is_empty() {
-        eprintln!(
+    // Encrypted disks get no data before their key is out. Only a person is asked, because scripts give a fixed list of answers.
+    let question = "Print the recovery key? It rescues the cluster from its data disks, and new disks are then encrypted.";
+    let exports = token.is_empty() && (encrypts || start && output::confirm(question)?);
+    let key = exports.then(|| export_key(dir, start)).transpose();
+    let key = key.context("the node is set up, but has no recovery key: run `unibody cluster recovery-key > FILE` before you store data")?;
+    match &key {
+        Some(key) => eprintln!(
+            "Keep this recovery key outside of the cluster. With a data disk it opens all data:\n\n{key}\n"
+        ),
+        None if token.is_empty() => eprintln!(
             "Once the node runs, `unibody cluster recovery-key > FILE` lets you recover from the loss of its system disk."
-        );
+        ),
+        None => {}
     }
     let join = join_token(dir)?.to_string();
     let state = match start {
@@ -366,7 +399,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     );
     out.done(
         &text,
-        &serde_json::json!({ "node": name, "address": address, "join": join, "running": start, "web": web }),
+        &serde_json::json!({ "node": name, "address": address, "join": join, "running": start, "web": web, "recovery_key": key }),
     )
 }
 

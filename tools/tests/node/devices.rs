@@ -3,7 +3,7 @@
 use serde_json::Value;
 use unibody_harness::{Plan, each, words};
 
-use super::common::{Place, Scene, output, runs, serve};
+use super::common::{Node, Place, Scene, runs, serve};
 
 fn disk<'a>(status: &'a Value, name: &str) -> &'a Value {
     each(&status["disks"])
@@ -107,33 +107,56 @@ fn the_room_of_a_grown_device_is_named_and_can_be_used() {
 }
 
 #[test]
-fn a_plain_disk_among_encrypted_ones_gets_a_warning() {
+fn a_new_disk_among_encrypted_ones_is_encrypted_or_refused() {
     let place = Place::new();
-    let (a, control) = (place.str("a"), place.str("state/control.sock"));
+    let a = place.str("a");
     runs(&["disk", "format", &a, "--size=64M", "--encrypt"]);
     grow(&a, 64 << 20);
     let node = serve(&place, &[&a], &[]);
     assert!(node.run(&["status"]).contains("--force --encrypt"));
-    let warns = |name, flags: &[&str]| {
-        let added = output(
-            &[
-                &[
-                    "disk",
-                    "add",
-                    &place.str(name),
-                    "--format",
-                    "--size=64M",
-                    "--control",
-                    &control,
-                ],
-                flags,
-            ]
-            .concat(),
-        );
-        assert!(added.status.success(), "{added:?}");
-        [String::from_utf8(added.stderr).unwrap(), node.run(&["status"])]
-            .map(|said| said.contains("is not encrypted"))
-    };
-    assert_eq!(warns("b", &["--encrypt"]), [false; 2]);
-    assert_eq!(warns("c", &[]), [true; 2]);
+    node.run(&["disk", "add", &place.str("b"), "--format", "--size=64M"]);
+    assert_eq!(encrypted(&node), [true; 2]);
+    runs(&["disk", "format", &place.str("c"), "--size=64M", "--plain"]);
+    node.refuses(&["disk", "add", &place.str("c")], "without --plain");
+}
+
+fn encrypted(node: &Node) -> Vec<bool> {
+    each(&node.status()["disks"])
+        .map(|disk| disk["encrypted"] == true)
+        .collect()
+}
+
+#[test]
+fn only_new_disks_follow_the_export_of_a_recovery_key() {
+    let (place, elsewhere) = (Place::new(), Place::new());
+    let [old, new, plain] = ["old", "new", "plain"].map(|name| place.str(name));
+    runs(&["disk", "format", &old, &new, "--size=64M"]);
+    runs(&["disk", "format", &plain, "--size=64M", "--plain"]);
+    let node = serve(&place, &[&old], &[]);
+    node.run(&["cluster", "recovery-key"]);
+    node.run(&["disk", "add", &plain]);
+    node.run(&["disk", "add", &new]);
+    assert_eq!(encrypted(&node), [false, false, true]);
+
+    let (foreign, socket) = (elsewhere.disk("d", "64M"), elsewhere.str("v.sock"));
+    let other = serve(&elsewhere, &[&foreign], &[]);
+    other.run(&[
+        "volume",
+        "create",
+        "v",
+        "--size=16M",
+        "--copies=1",
+        "--socket",
+        &socket,
+    ]);
+    super::common::fill(&socket, "1");
+    drop(other);
+    node.refuses(&["disk", "add", &foreign], "");
+    assert!(runs(&["disk", "verify", &foreign]).contains("4096 blocks"));
+
+    drop(node);
+    assert_eq!(
+        encrypted(&serve(&place, &[&old, &plain, &new], &[])),
+        [false, false, true]
+    );
 }

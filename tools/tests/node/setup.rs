@@ -138,7 +138,7 @@ fn the_wizard_leads_to_a_rescue() {
 }
 
 #[test]
-fn the_wizard_formats_its_disks_together() {
+fn the_wizard_encrypts_its_disks_together_and_hands_out_their_key() {
     let place = Place::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| empty_disk(&place, name));
     let answers = format!(
@@ -147,11 +147,14 @@ fn the_wizard_formats_its_disks_together() {
     );
     let (result, asked) = setup(&place, &answers);
     assert!(
-        result["node"] == "n1" && asked.contains(&format!("disk format {a} {c}\n")),
+        result["node"] == "n1" && asked.contains(&format!("disk format {a} {b} {c} --encrypt\n")),
         "{asked}"
     );
-    assert!(is_formatted(&a) && is_formatted(&c));
-    assert!(fails(&["disk", "check", &b]).contains("only a node has its key"));
+    for disk in [a, b, c] {
+        assert!(fails(&["disk", "check", &disk]).contains("only a node has its key"));
+    }
+    let key = result["recovery_key"].as_str().unwrap();
+    assert!(asked.contains(key) && key.parse::<unibody_control::ledger::RecoveryKey>().is_ok());
 }
 
 #[test]

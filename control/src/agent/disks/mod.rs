@@ -42,7 +42,7 @@ use super::input::{Input, Record};
 use super::status;
 use crate::disks::positions::Positions;
 use crate::disks::seek::Seeker;
-use crate::disks::{self, DiskError, NodeDisk, Opened, Phase, file_path};
+use crate::disks::{self, DiskError, Keying, NewDisks, NodeDisk, Opened, Phase, file_path};
 use crate::error::NodeError;
 use crate::random::random;
 use crate::state_store::{Follower, View};
@@ -232,21 +232,19 @@ impl Disks {
         (disk.phase, disk.absent) = (Phase::Opening, false);
         let (name, spec) = (disk.name.clone(), disk.spec.clone());
         move || {
-            let (known, format) = loop {
+            let state = loop {
                 match store.upgrade()?.confirmed() {
-                    Some(view) => break (kept.known(&view.state), view.state.format),
+                    Some(view) => break Arc::clone(&view.state),
                     None => std::thread::sleep(CONFIRM_RETRY_PAUSE),
                 }
             };
-            Some(disks::open(
-                &name,
-                &spec,
-                cache,
-                faults,
-                &known,
-                &|is_new| keys::masters(&store, is_new, is_kept),
-                format >= FORMAT_WITH_LOGS,
-            ))
+            let keying = Keying {
+                masters: &|is_new| keys::masters(&store, is_new, is_kept),
+                new_disks: NewDisks::of(&state),
+            };
+            let (known, upgrade) = (kept.known(&state), state.format >= FORMAT_WITH_LOGS);
+            let opened = disks::open(&name, &spec, cache, faults, &known, keying, upgrade);
+            Some(opened.inspect(|opened| keys::note_encrypted(&store, opened)))
         }
     }
 

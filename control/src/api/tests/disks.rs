@@ -216,7 +216,7 @@ fn a_disk_records_which_of_its_replicas_are_in_sync() {
                 1 << 20,
                 false,
                 &Default::default(),
-                &|_| unreachable!(),
+                crate::disks::Keying::PLAIN,
                 false,
             );
             let replicas = opened.map(|opened| opened.contents.replicas).unwrap_or_default();

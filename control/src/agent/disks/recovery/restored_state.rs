@@ -552,7 +552,7 @@ mod tests {
             1 << 20,
             false,
             &BTreeMap::new(),
-            &|_| unreachable!(),
+            crate::disks::Keying::PLAIN,
             true,
         )
         .unwrap();
