@@ -25,7 +25,6 @@ pub(crate) fn node_setup(name: &str, listen: &str, disks: &[&str]) -> NodeSetup 
         listen: listen.into(),
         address: listen.into(),
         web: Vec::new(),
-        tls_only: false,
         domain: None,
         memory: 1 << 30,
         cores: vec![0],

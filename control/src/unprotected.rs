@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_client::text::size;
-use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_RECOVERY, Nic, NodeId, State};
+use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_RECOVERY, FORMAT_WITH_SAFE_DEFAULTS, Nic, NodeId, State};
 
 /// Most names in one line.
 const NAMES_MAX: usize = 5;
@@ -76,7 +76,9 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
     };
     let has_plain_tunnels = !keys.encrypts_tunnels
         && state.servers().count() > 1
-        && used.iter().any(|(_, network)| network.subnet().is_some());
+        && used
+            .iter()
+            .any(|(_, network)| network.subnet().is_some() && !network.needs_encryption);
     let lacking = state
         .servers()
         .filter(|(node, _)| !reported.get(node).is_some_and(|status| status.has_wireguard));
@@ -85,10 +87,24 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
         !nic.filter.knows_addresses() && network.is_some_and(|one| one.strict && one.subnet().is_none())
     };
     let unlisted = state.vms.iter().filter(|(_, vm)| vm.nics.iter().any(is_unlisted));
+    let tokens = state
+        .access
+        .tokens
+        .iter()
+        .filter(|_| state.format >= FORMAT_WITH_SAFE_DEFAULTS);
+    let without_maker = tokens
+        .filter(|(_, token)| token.maker.is_none())
+        .map(|(name, _)| name);
+    let reaching_storage = used
+        .iter()
+        .filter(|(_, network)| network.reaches_storage)
+        .map(|(name, _)| name);
     let all = [
         (!is_upgraded && state.nodes.len() > 1).then(|| "nodes of older versions do not encrypt their traffic: upgrade all nodes".into()),
         keys.was_plain.then(|| "older versions have sent secrets unencrypted, and their join tokens do not expire: run `unibody cluster rotate`".into()),
-        (is_upgraded && !keys.was_plain && keys.rotation() == 0).then(|| "the first API token also works without TLS, for older clients: run `unibody cluster rotate` once".into()),
+        (is_upgraded && state.format < FORMAT_WITH_SAFE_DEFAULTS && keys.rotation() == 0).then(|| "the API token also works without TLS: upgrade all nodes".into()),
+        some_of(without_maker).map(|names| format!("some named tokens do not end with their maker, who is not known ({names}): delete them, and create them again")),
+        some_of(reaching_storage).map(|names| format!("guests reach the storage network with their node's address ({names}): run `unibody network set NAME --storage off`")),
         some_of(reported.values().flat_map(|status| &status.unconfined_vms)).map(|names| format!("some VMs are not fully confined ({names}): `unibody vm status NAME` says why")),
         some_of(&keys.removed).map(|names| format!("the cluster's secret is known to removed nodes ({names}): run `unibody cluster rotate`")),
         has_plain_tunnels.then(|| {

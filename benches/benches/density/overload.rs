@@ -16,7 +16,9 @@ fn terms(site: &Site) -> Vec<String> {
     let agent = Agent::from(Agent::config_builder().proxy(None).build());
     let bearer = format!("Bearer {}", site.cluster.token(&["--api"]));
     let term = |node| {
-        let request = agent.get(format!("http://{}/metrics", site.cluster.address(node)));
+        let request = agent
+            .get(format!("http://{}/metrics", site.cluster.address(node)))
+            .header("host", "localhost:1");
         let answer = request.header("authorization", &bearer).call().unwrap();
         let metrics = answer.into_body().read_to_string().unwrap();
         metrics

@@ -28,7 +28,9 @@ fn creator(nodes: &Cluster) -> impl Fn(Value) + use<> {
     let (address, token) = (nodes.address(1), nodes.token(&["--api"]));
     let api = Agent::from(Agent::config_builder().proxy(None).build());
     move |volume| {
-        let request = api.post(format!("http://{address}/v1/volumes"));
+        let request = api
+            .post(format!("http://{address}/v1/volumes"))
+            .header("host", "localhost:1");
         let answer = request
             .header("authorization", format!("Bearer {token}"))
             .send_json(volume);

@@ -109,6 +109,9 @@ pub struct TokenSummary {
     pub role: Role,
     /// Its end, if it has one.
     pub until: Option<u64>,
+    /// In answers: the user with whom it ends. Empty if the API token has made it, and absent if an older version has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<String>,
 }
 
 /// A named token that was just made.
@@ -160,6 +163,21 @@ impl Client {
     /// Replaces the cluster's secret. This client's credential ends with that.
     pub fn rotate(&self, force: bool, lock_out: Option<String>) -> Result<Rotated> {
         self.post("/v1/rotate", &Rotation { force, lock_out })
+    }
+
+    /// Removes an empty node, and waits until it has erased its secrets. With `force` it need not answer.
+    pub fn retire_node(&self, node: &str, force: bool) -> Result<()> {
+        self.delete(&path("nodes", node, if force { "?force=true" } else { "" }))
+    }
+
+    /// Says that a removed node has erased its secrets.
+    pub fn confirm_erasure(&self, node: &str) -> Result<()> {
+        self.post(&path("nodes", node, "/erased"), &())
+    }
+
+    /// Changes what a NAT network may do.
+    pub fn set_network_rights(&self, network: &str, rights: unibody_state::NetworkRights) -> Result<()> {
+        self.post(&path("networks", network, "/rights"), &rights)
     }
 
     /// Sets the password of an invited user, and logs them in.

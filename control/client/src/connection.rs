@@ -1,7 +1,7 @@
 //! Connects to the API of a node, for the program and for other nodes.
 //!
 //! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster. Nodes of the first
-//! release do not speak TLS: [`Security`] says what happens then.
+//! release do not speak TLS, and only other nodes fall back to plain HTTP for them.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -113,9 +113,9 @@ impl Credentials {
         tls::key_in(&self.token).is_none()
     }
 
-    /// Whether a node that accepts the token may be too old for TLS.
+    /// Whether these are the credentials of a node whose peers may be too old for TLS. A user has to ask for plain HTTP.
     pub fn may_be_sent_plain(&self) -> bool {
-        self.is_api_token() && !self.token.starts_with(TLS_ONLY)
+        !self.node_proof.is_empty() && !self.token.starts_with(TLS_ONLY)
     }
 
     /// The certificate of the cluster, as PEM.

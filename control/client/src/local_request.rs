@@ -112,6 +112,11 @@ pub enum LocalRequest {
         /// The VLAN, if frames are to be tagged.
         vlan: Option<u16>,
     },
+    /// Erase the node's secrets if it learns soon that it is removed. Nodes ask this.
+    EraseWhenRemoved {
+        /// Whether to tell the cluster afterwards.
+        confirm: bool,
+    },
     /// Wait briefly until a disk of the node has so many changes in its ledger. The answer is whether one has. Nodes ask this.
     AwaitLedger {
         /// The number of changes.

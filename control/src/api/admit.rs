@@ -1,15 +1,14 @@
 //! Before a handler gets a request, this finds out who asks, checks their role, and reads the body within its limits.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use unibody_state::Role;
+use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_SAFE_DEFAULTS, Role};
 
 use super::Api;
 use super::connections::Connection;
@@ -33,8 +32,6 @@ const FRESH_SECONDS: u64 = 300;
 const OUT_OF_TOUCH: Duration = Duration::from_secs(60);
 /// How often an open stream checks its credential.
 const RECHECK: Duration = Duration::from_secs(1);
-/// The header `warning` of answers over plain HTTP.
-const PLAIN_WARNING: &str = "299 unibody \"not encrypted: use https:// with `unibody node certificate`\"";
 
 /// The right to one request. A stream ends when it does.
 #[derive(Clone)]
@@ -133,20 +130,12 @@ pub(super) async fn read_body(
     }
 }
 
-/// Tells the client in each answer, and the operator once, that the token was sent unencrypted.
-fn warn_of_plain_http(peer: SocketAddr, answer: &mut Response) {
-    static LOGGED: Once = Once::new();
-    answer
-        .headers_mut()
-        .insert(header::WARNING, HeaderValue::from_static(PLAIN_WARNING));
-    if !peer.ip().is_loopback() {
-        LOGGED.call_once(|| {
-            tracing::warn!(
-                "{} sent the API token unencrypted: upgrade the program there, or use https://",
-                peer.ip()
-            );
-        });
-    }
+/// Whether the cluster has, or may have, nodes of versions that take its first API token without TLS.
+fn takes_plain_token(api: &Api) -> bool {
+    let (keyring, format) = (api.cluster.keyring(), api.cluster.view().state.format);
+    // A cluster that was just founded has no format yet.
+    let is_old = !keyring.requires_tls() || (FORMAT_WITH_KEYS..FORMAT_WITH_SAFE_DEFAULTS).contains(&format);
+    is_old && keyring.secret().rotation == 0
 }
 
 /// Checks the credential of a request, and adds its [`Identity`] and its [`Permit`] unless the route needs none.
@@ -154,11 +143,8 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
     let (method, token) = (head.method.as_str(), bearer(&head.headers).to_owned());
     super::web::check(head, &token)?;
     let need = api.roles.need(method, route);
-    let exposed = || {
-        forbidden(
-            "passwords, sessions, named tokens and a rotated API token are not accepted over plain HTTP: use https://",
-        )
-    };
+    let exposed =
+        || forbidden("passwords, sessions and tokens are not accepted over plain HTTP: use https://");
     let role = match need {
         Some(Need::Nothing) if !head.method.is_safe() && is_exposed(head) => return Err(exposed()),
         Some(Need::Nothing) => return Ok(()),
@@ -187,8 +173,7 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
                 "this path does not support the method: see /v1/openapi.json".into(),
             ));
         }
-        (_, Credential::ApiToken) if !permit.token.starts_with(unibody_client::connection::TLS_ONLY) => {}
-        (_, Credential::ApiToken) if !is_exposed(head) => {}
+        (_, Credential::ApiToken) if !is_exposed(head) || takes_plain_token(&permit.api) => {}
         _ if is_exposed(head) => return Err(exposed()),
         (Some(Need::Fresh(_)), Credential::Task(_)) => {
             return Err(forbidden("a task does not change credentials"));
@@ -256,13 +241,5 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     let _busy = who
         .and(extensions.get::<Arc<Connection>>())
         .map(|connection| connection.mark_busy());
-    let plain = who
-        .filter(|who| who.credential == Credential::ApiToken)
-        .and(extensions.get::<Plain>())
-        .copied();
-    let mut answer = EFFECTS.scope(Effects::default(), next.run(request)).await;
-    if let Some(Plain(peer)) = plain {
-        warn_of_plain_http(peer, &mut answer);
-    }
-    answer
+    EFFECTS.scope(Effects::default(), next.run(request)).await
 }

@@ -38,6 +38,7 @@ mod nodes;
 mod page;
 mod recovery;
 mod relay;
+mod removal;
 mod replicas;
 mod roles;
 mod rotation;

@@ -7,8 +7,9 @@ use axum::extract::State;
 use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 use unibody_client::local_request::LocalRequest;
 use unibody_state::{
-    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_KEYS, FORMAT_WITH_NETWORKS, NAT_MTU, NetworkKind, NodeId,
-    State as Control, Subnet, TUNNEL_PORT,
+    AccessCommand, Command, FORMAT_WITH_FILTERS, FORMAT_WITH_KEYS, FORMAT_WITH_NETWORKS,
+    FORMAT_WITH_SAFE_DEFAULTS, NAT_MTU, NetworkKind, NetworkRights, NodeId, State as Control, Subnet,
+    TUNNEL_PORT,
 };
 
 use super::extract::{JsonBody, Path};
@@ -161,6 +162,18 @@ pub(super) async fn edit_network(
         interfaces,
     };
     propose_checked(&api, &view.state, &reported, &name, change).await
+}
+
+/// Changes what a NAT network may do beyond the defaults. It applies to running VMs.
+#[utoipa::path(post, path = "/v1/networks/{name}/rights", params(("name" = String, Path)), request_body = NetworkRights, responses((status = 204)))]
+pub(super) async fn set_network_rights(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    JsonBody(rights): JsonBody<NetworkRights>,
+) -> Done {
+    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_SAFE_DEFAULTS)?;
+    api.propose_no_content(Command::Access(AccessCommand::Network(name, rights)))
+        .await
 }
 
 /// Deletes a network that no VM uses.

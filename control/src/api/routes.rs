@@ -18,9 +18,9 @@ use super::roles::{Need, Roles};
 use super::tasks::{self, data, preview};
 use super::{
     Api, activity, admit, alerts, backups, balancer, certificates, devices, disks, drills, events, files,
-    history, kinds, live, metrics, moves, networks, nodes, page, recovery, relay, replicas, rotation,
-    salvage, sessions, settings, snapshots, standbys, status, usage, users, vm_process, vm_spec, vms,
-    volumes, waits, watch,
+    history, kinds, live, metrics, moves, networks, nodes, page, recovery, relay, removal, replicas,
+    rotation, salvage, sessions, settings, snapshots, standbys, status, usage, users, vm_process, vm_spec,
+    vms, volumes, waits, watch,
 };
 
 /// The name of a handler, who may use it, and how it is routed.
@@ -89,11 +89,12 @@ routes! {
         disks::accept_older_disk, disks::give_up_disk, disks::remove_disk, disks::set_disk_class,
         drills::begin_drill, drills::drill_forecast, drills::drill_placement, drills::drill_probe, drills::end_drill,
         drills::renew_drill, moves::arrival, networks::create_network, networks::delete_network,
-        networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, nodes::remove_node,
+        networks::edit_network, nodes::drain_node, nodes::fail_over, nodes::maintain_node, removal::remove_node,
         nodes::set_memory, salvage::salvage_volume, settings::set_default_code, settings::set_settings,
         settings::set_storage,
         recovery::resume, recovery::shut_down, standbys::change_standby, standbys::standby,
         users::list_tokens, users::list_users, users::set_operator_rights, kinds::get_token, kinds::get_user,
+        networks::set_network_rights, removal::confirm_erasure,
     ],
     Need::Fresh(Admin) => [
         certificates::remove_certificate, certificates::renew_authority, certificates::set_certificate,

@@ -11,6 +11,7 @@ mod metrics;
 mod neighbours;
 mod node;
 mod relay;
+mod removal;
 mod restored;
 mod tasks;
 pub(crate) mod tls;
@@ -69,7 +70,7 @@ fn clients_that_stop_in_the_middle_of_a_request_do_not_keep_others_out() {
     let node = Node::start();
     let head = |what: &str, length: usize| {
         format!(
-            "{what} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {}\r\nconnection: close\r\n\
+            "{what} HTTP/1.1\r\nhost: localhost:1\r\nauthorization: Bearer {}\r\nconnection: close\r\n\
              content-type: application/json\r\ncontent-length: {length}\r\n\r\n",
             node.token
         )

@@ -1,14 +1,17 @@
 //! Lets admins manage users and named tokens, and open hosts and networks to operators.
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use unibody_client::access::{CreatedToken, Invitation, NewRole, NewUser, TokenSummary, UserSummary};
-use unibody_state::{AccessCommand, Command, NamedToken, OperatorRights, Proof, Secret, User, UserChange};
+use unibody_state::{
+    AccessCommand, Command, FORMAT_WITH_SAFE_DEFAULTS, NamedToken, OperatorRights, Proof, Secret, User,
+    UserChange, token_user,
+};
 
 use super::extract::{JsonBody, Path};
 use super::sessions::change;
 use super::{Api, Done, Reply};
-use crate::access::digest;
+use crate::access::{Credential, Identity, digest};
 use crate::clock::now;
 use crate::duties::certificates;
 use crate::random::draw;
@@ -66,7 +69,7 @@ pub(super) async fn add_user(State(api): State<Api>, JsonBody(new): JsonBody<New
     invite(&api, &new.name, |proof| UserChange::Add(new.role, proof)).await
 }
 
-/// Changes the role of a user. It applies to their next request.
+/// Changes the role of a user. It applies to their next request. A lower role ends their tokens and tasks.
 #[utoipa::path(put, path = "/v1/users/{name}", params(("name" = String, Path)),
     request_body = NewRole, responses((status = 204)))]
 pub(super) async fn set_role(
@@ -78,14 +81,14 @@ pub(super) async fn set_role(
         .await
 }
 
-/// Ends a user's password, one-time codes, sessions and tasks, and invites them again.
+/// Ends a user's password, one-time codes, sessions, tokens and tasks, and invites them again.
 #[utoipa::path(post, path = "/v1/users/{name}/reset", params(("name" = String, Path)),
     responses((status = 200, body = Invitation)))]
 pub(super) async fn reset_user(State(api): State<Api>, Path(name): Path<String>) -> Reply<Invitation> {
     invite(&api, &name, UserChange::Reset).await
 }
 
-/// Removes a user, and ends their sessions and tasks.
+/// Removes a user, and ends their sessions, tokens and tasks.
 #[utoipa::path(delete, path = "/v1/users/{name}", params(("name" = String, Path)),
     responses((status = 204)))]
 pub(super) async fn remove_user(State(api): State<Api>, Path(name): Path<String>) -> Done {
@@ -99,6 +102,7 @@ pub(super) async fn list_tokens(State(api): State<Api>) -> Json<Vec<TokenSummary
         name: name.clone(),
         role: token.role,
         until: token.until,
+        maker: token.maker.clone(),
     };
     Json(
         api.view()
@@ -113,11 +117,29 @@ pub(super) async fn list_tokens(State(api): State<Api>) -> Json<Vec<TokenSummary
     )
 }
 
-/// Makes a named token. Only its hash is stored.
+/// The user with whom a new token ends. One that a token makes ends with the maker of that.
+fn maker(api: &Api, who: Identity) -> Option<String> {
+    let state = &api.cluster.view().state;
+    match who.credential {
+        _ if state.format < FORMAT_WITH_SAFE_DEFAULTS => None,
+        Credential::NamedToken => {
+            let mut tokens = state.access.tokens.iter();
+            // If the token has just ended, this is the name of no user, which the state refuses.
+            let own = tokens.find(|(name, _)| token_user(name) == who.user);
+            own.map_or(Some(who.user), |(_, token)| token.maker.clone())
+        }
+        _ => Some(who.user),
+    }
+}
+
+/// Makes a named token. Only its hash is stored. It ends when its maker is deleted, reset or demoted.
 #[utoipa::path(post, path = "/v1/tokens", request_body = TokenSummary, responses((status = 200, body = CreatedToken)))]
 pub(super) async fn add_token(
     State(api): State<Api>,
-    JsonBody(TokenSummary { name, role, until }): JsonBody<TokenSummary>,
+    Extension(who): Extension<Identity>,
+    JsonBody(TokenSummary {
+        name, role, until, ..
+    }): JsonBody<TokenSummary>,
 ) -> Reply<CreatedToken> {
     let token = api.keys.get().named_token(&name);
     api.propose(Command::Access(AccessCommand::AddToken(
@@ -126,6 +148,7 @@ pub(super) async fn add_token(
             role,
             hash: digest(&token),
             until,
+            maker: maker(&api, who),
         },
     )))
     .await?;

@@ -118,8 +118,6 @@ pub struct NodeSetup {
     pub address: String,
     /// Further addresses, only for the API and the web console.
     pub web: Vec<String>,
-    /// A new cluster never accepts a token without TLS. Clients of releases without TLS cannot use it.
-    pub tls_only: bool,
     /// Failure domain of the node's disks. If absent, the node's name is used.
     pub domain: Option<String>,
     /// Memory for VMs, bytes.
@@ -208,7 +206,7 @@ impl NodeConfig {
         }
         let keyring = match token {
             Some(token) => token.redeem().map_err(ConfigError::Token)?,
-            None => Keyring::draw(setup.tls_only),
+            None => Keyring::draw(),
         };
         let seeds = token.map(|token| token.seeds.clone()).unwrap_or_default();
         let config = NodeConfig::new(setup, keyring.secrets().remove(0).text.0, seeds);
@@ -400,7 +398,7 @@ impl NodeConfig {
                 let why = format!(
                     "the cluster has another node {name}. If that was this node before it lost its part of the cluster's state, it \
                      has to join as a new one: choose another `name` in {}, and start the node again. It keeps its disks and \
-                     their data. Then remove the old node with `unibody node remove {name}`",
+                     their data. Then remove the old node with `unibody node remove {name} --force`",
                     dir.join(FILE).display()
                 );
                 NodeError::Wrong(why).into()

@@ -44,7 +44,7 @@ pub enum ClusterError {
         "the store of this node is older than what the other nodes know of it: it was restored from a backup, or its disk has lost \
          data. With it the cluster could lose what was committed since, so it does not take part. Remove {0}, choose another `name` in \
          node.json, and start the node again: it joins as a new one, and takes over its disks with all their data. Then remove \
-         the old one with `unibody node remove`"
+         the old one with `unibody node remove --force`"
     )]
     Older(PathBuf),
     /// The store is an older copy, and this node is the only voter, so that the others cannot continue without it.

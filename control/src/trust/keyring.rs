@@ -56,16 +56,12 @@ impl Keyring {
         }))
     }
 
-    /// The keyring of a new cluster. With `tls_only` it begins rotated, since only the first secret works without TLS.
-    pub(crate) fn draw(tls_only: bool) -> Self {
-        let secret = |rotation| ClusterSecret {
-            rotation,
-            text: Secret(crate::random::draw()),
-        };
-        Keyring::new((0..=u32::from(tls_only)).map(secret).collect(), true)
+    /// The keyring of a new cluster.
+    pub(crate) fn draw() -> Self {
+        Keyring::new(vec![ClusterSecret::first(&crate::random::draw())], true)
     }
 
-    /// The command that records the rotation with which a cluster has begun, if the state lacks it.
+    /// The command that records the rotation with which a cluster of version 0.5 may have begun, if the state lacks it.
     pub(crate) fn first_rotation(&self, state: &State) -> Option<KeyCommand> {
         let secret = self.secret();
         (secret.rotation == 1 && state.keys.rotation() == 0).then(|| KeyCommand::Rotate {

@@ -44,8 +44,8 @@ pub(super) const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service"
 pub(crate) enum NodeCommand {
     /// Create a cluster with this machine as its first node, and run the node in the foreground.
     Init {
-        /// Accept tokens only over TLS, as after `cluster rotate`. Clients of releases without TLS can then not be used.
-        #[arg(long)]
+        /// Has no effect, since every cluster accepts tokens only over TLS.
+        #[arg(long, hide = true)]
         tls_only: bool,
         #[command(flatten)]
         setup: SetupArgs,
@@ -129,7 +129,7 @@ pub(crate) enum NodeCommand {
     },
     #[command(flatten)]
     Hosting(node_vms::HostingCommand),
-    /// Remove an empty node from the cluster. It can join again only as a new node.
+    /// Remove an empty node from the cluster. It erases its secrets, and can join again only as a new node.
     Remove {
         /// Its name.
         name: String,
@@ -137,6 +137,9 @@ pub(crate) enum NodeCommand {
         /// locked out permanently, even if it cannot be removed yet.
         #[arg(long)]
         lock_out: bool,
+        /// Remove it even if it does not erase its secrets. They give full access until the next rotation.
+        #[arg(long, conflicts_with = "lock_out")]
+        force: bool,
         #[command(flatten)]
         node: NodeArgs,
     },
@@ -312,7 +315,7 @@ pub(crate) fn host_name() -> String {
 }
 
 impl SetupArgs {
-    fn make(self, token: Option<&JoinToken>, witness: bool, tls_only: bool) -> Result<PathBuf> {
+    fn make(self, token: Option<&JoinToken>, witness: bool) -> Result<PathBuf> {
         let for_service = self.setup_only && Path::new(PACKAGED_UNIT).exists();
         if for_service && self.dir.is_none() && !rustix::process::geteuid().is_root() {
             bail!(
@@ -358,7 +361,6 @@ impl SetupArgs {
             address,
             listen,
             web: self.web,
-            tls_only,
             domain: self.domain,
             memory: self
                 .memory
@@ -395,9 +397,9 @@ impl SetupArgs {
 
 pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
     match command {
-        NodeCommand::Init { tls_only, setup } => {
+        NodeCommand::Init { setup, .. } => {
             let setup_only = setup.setup_only;
-            let dir = setup.make(None, false, tls_only)?;
+            let dir = setup.make(None, false)?;
             let token = join_token(&dir)?;
             if !out.json {
                 let config = NodeConfig::load(&dir)?;
@@ -425,7 +427,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
         } => {
             let token = read_token(&token)?;
             let setup_only = setup.setup_only;
-            let dir = setup.make(Some(&token), witness, false)?;
+            let dir = setup.make(Some(&token), witness)?;
             run_node(
                 &dir,
                 &Start::Join(token.seeds),
@@ -503,11 +505,11 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             name,
             lock_out: true,
             node,
+            ..
         } => super::rotate::lock_out(&node.cluster()?, &name, out),
-        NodeCommand::Remove { name, node, .. } => {
-            node.cluster()?.remove_node(&name)?;
-            out.done("", &json!({ "node": name, "removed": true }))
-        }
+        NodeCommand::Remove {
+            name, force, node, ..
+        } => super::rotate::remove(&node.cluster()?, &name, force, out),
     }
 }
 

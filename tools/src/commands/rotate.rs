@@ -1,4 +1,4 @@
-//! `unibody cluster rotate` and `unibody node remove --lock-out`: end what a lost machine knows.
+//! `unibody cluster rotate` and `unibody node remove`: end what a machine knows that leaves, or is lost.
 
 use anyhow::{Context, Result};
 use serde_json::json;
@@ -21,12 +21,27 @@ pub(super) fn run(client: &Client, force: bool, out: Out) -> Result<()> {
     out.done(&text(&rotated), &json!(rotated))
 }
 
+pub(super) fn remove(client: &Client, name: &str, force: bool, out: Out) -> Result<()> {
+    let status = client.status()?;
+    // Only another node can wait for the confirmation.
+    let others = status
+        .nodes
+        .iter()
+        .filter(|node| status.node == name && node.name != name && node.alive);
+    let mut others = others
+        .flat_map(|node| node.addresses.iter().chain(&node.web))
+        .map(|address| client.at(address));
+    let other = others.find(|other| other.status().is_ok());
+    other.as_ref().unwrap_or(client).retire_node(name, force)?;
+    out.done("", &json!({ "node": name, "removed": true }))
+}
+
 pub(super) fn lock_out(client: &Client, name: &str, out: Out) -> Result<()> {
     anyhow::ensure!(
         client.status()?.node != name,
         "{name} must not learn the new secret: run this command on another node, or name one with --api"
     );
-    if let Err(refusal) = client.remove_node(name) {
+    if let Err(refusal) = client.retire_node(name, true) {
         let rotated = client
             .rotate(false, Some(name.into()))
             .with_context(|| format!("{name} is not removed ({refusal}), and the secret is not rotated"))?;

@@ -23,7 +23,8 @@ pub(crate) struct TokenArgs {
 
 #[derive(Subcommand)]
 enum TokenCommand {
-    /// Create a token for UNIBODY_TOKEN, and print it. It cannot be shown again.
+    /// Create a token for UNIBODY_TOKEN, and print it. It cannot be shown again. It ends when the user who makes it is
+    /// deleted, reset or demoted.
     #[command(alias = "add")]
     Create {
         /// Its name.
@@ -64,6 +65,7 @@ pub(crate) fn run(args: TokenArgs, out: Out) -> Result<()> {
                 role,
                 until: (days.map(|days| days * 86_400).or(seconds.map(u64::from)))
                     .map(|seconds| now + seconds),
+                maker: None,
             };
             let token = client.add_token(&new)?.token.0;
             out.done(
@@ -78,11 +80,16 @@ pub(crate) fn run(args: TokenArgs, out: Out) -> Result<()> {
                     token.name.clone(),
                     token.role.to_string(),
                     token.until.map_or("never".into(), local_time),
+                    match token.maker.as_deref() {
+                        None => "unknown".into(),
+                        Some("") => "the API token".into(),
+                        Some(user) => user.into(),
+                    },
                 ]
             };
             out.done(
                 &output::list(
-                    &["TOKEN", "ROLE", "ENDS"],
+                    &["TOKEN", "ROLE", "ENDS", "MAKER"],
                     tokens.iter().map(row),
                     "no named tokens",
                 ),

@@ -28,14 +28,14 @@ enum UserCommand {
     /// List the users.
     #[command(alias = "ls")]
     List,
-    /// Give a user another role.
+    /// Give a user another role. A lower one ends the tokens that they have made.
     Set(WithRole),
-    /// Revoke a user's password, one-time codes and sessions, and print a new link.
+    /// Revoke a user's password, one-time codes, sessions and tokens, and print a new link.
     Reset {
         /// Their name.
         name: String,
     },
-    /// Delete a user. Their sessions are revoked, and their tasks are cancelled.
+    /// Delete a user. Their sessions and tokens are revoked, and their tasks are cancelled.
     #[command(alias = "remove")]
     Delete {
         /// Their name.
@@ -60,7 +60,10 @@ pub(crate) fn run(args: UserArgs, out: Out) -> Result<()> {
             let new = NewUser { name, role };
             invite(&client, &new.name, &client.add_user(&new)?, out)
         }
-        UserCommand::Reset { name } => invite(&client, &name, &client.reset_user(&name)?, out),
+        UserCommand::Reset { name } => {
+            let invitation = naming_ended_tokens(&client, &name, || client.reset_user(&name))?;
+            invite(&client, &name, &invitation, out)
+        }
         UserCommand::List => {
             let users = client.users()?;
             let row = |user: &UserSummary| {
@@ -78,14 +81,29 @@ pub(crate) fn run(args: UserArgs, out: Out) -> Result<()> {
             )
         }
         UserCommand::Set(WithRole { name, role }) => {
-            client.set_role(&name, role)?;
+            naming_ended_tokens(&client, &name, || client.set_role(&name, role))?;
             out.done("", &json!({ "user": name, "role": role }))
         }
         UserCommand::Delete { name } => {
-            client.remove_user(&name)?;
+            naming_ended_tokens(&client, &name, || client.remove_user(&name))?;
             out.done("", &json!({ "user": name, "removed": true }))
         }
     }
+}
+
+/// Changes a user, and names the tokens that have ended with that.
+fn naming_ended_tokens<T>(client: &Client, user: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
+    let mut tokens = client.tokens()?;
+    let outcome = change()?;
+    // The credential of this command may have ended too, and then all of the user's have.
+    let left = client.tokens().unwrap_or_default();
+    tokens.retain(|token| token.maker.as_deref() == Some(user) && !left.contains(token));
+    output::warn(
+        tokens
+            .iter()
+            .map(|token| format!("token {} has ended, because {user} has made it", token.name)),
+    );
+    Ok(outcome)
 }
 
 fn invite(client: &Client, name: &str, invitation: &Invitation, out: Out) -> Result<()> {

@@ -74,7 +74,7 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
         let status = cluster.try_status(1);
         status.is_some_and(|status| each(&status["disks"]).all(|disk| disk["node"] != "n2"))
     });
-    cluster.run(1, &["node", "remove", "n2"]);
+    cluster.run(1, &["node", "remove", "n2", "--force"]);
     assert!(
         cluster.vmm(2, "web").is_some(),
         "the node can not know yet that it was removed"

@@ -410,6 +410,8 @@ fn a_vm_survives_the_loss_of_its_cluster() {
             &config.api_token(&place.path("lost")),
         ]);
         stdout(curl.args([
+            "--header",
+            "host: localhost:1",
             "--json",
             &body.to_string(),
             &format!("http://{}{path}", config.address),

@@ -387,6 +387,7 @@ fn the_first_manual_is_still_right_for_a_cluster() {
     let client: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
     let mut metrics = client
         .get(format!("http://{listen}/metrics"))
+        .header("host", "localhost:1")
         .header("authorization", format!("Bearer {}", token.trim()))
         .call()
         .unwrap();

@@ -208,11 +208,12 @@ fn the_program_warns_of_a_node_without_tls_and_refuses_it_with_https() {
         }
     });
     for (scheme, succeeds, says) in [
-        ("", true, "unencrypted"),
+        ("http://", true, ""),
+        ("", false, "does not speak TLS"),
         ("https://", false, "does not speak TLS"),
     ] {
         let mut command = program();
-        command.args(["node", "remove", "n9", "--api", &format!("{scheme}{address}")]);
+        command.args(["token", "delete", "old", "--api", &format!("{scheme}{address}")]);
         let output = command.env("UNIBODY_TOKEN", "token").output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(

@@ -384,6 +384,34 @@ fn a_logout_leaves_no_earlier_session_of_the_browser() {
 }
 
 #[test]
+fn tokens_end_with_the_rights_of_their_maker() {
+    let node = Node::start();
+    let of_nobody = node.token_of("viewer");
+    for (method, path, body) in [
+        ("PUT", "/v1/users/admin", json!({ "role": "operator" })),
+        ("POST", "/v1/users/admin/reset", Value::Null),
+        ("DELETE", "/v1/users/admin", Value::Null),
+    ] {
+        let make = |by: &str, name| {
+            text(
+                node.by(by, "POST /v1/tokens", json!({ "name": name, "role": "admin" })),
+                "token",
+            )
+        };
+        let first = make(&node.session_of("admin"), "first");
+        let second = make(&first, "second");
+        assert_eq!(node.get("/v1/tokens/second")["maker"], "admin");
+        node.done("PUT", "/v1/users/admin", &json!({ "role": "admin" }));
+        let statuses =
+            || [&first, &second, &of_nobody].map(|token| node.status_for(token, "GET /v1/session"));
+        assert_eq!(statuses(), [200; 3]);
+        node.send(method, path, &body);
+        assert_eq!(statuses(), [401, 401, 200], "{method}");
+        node.send("DELETE", "/v1/users/admin", &Value::Null);
+    }
+}
+
+#[test]
 fn a_one_time_code_counts_once() {
     let node = Node::start();
     let (session, key, step) = (node.session_of("viewer"), Secret("A".repeat(32)), now() / 30);

@@ -18,7 +18,7 @@ use crate::trust::JoinToken;
 
 /// A node with two disks in memory. Dropping it stops the node.
 pub(super) struct Node {
-    _dir: tempfile::TempDir,
+    pub(super) dir: tempfile::TempDir,
     pub(super) address: String,
     pub(super) token: String,
 
@@ -61,7 +61,7 @@ impl Node {
             &[("index.html", b"page"), ("app.js", b"code")],
         );
         let node = Node {
-            _dir: dir,
+            dir,
             address,
             token,
             handle: agent.handle(),
@@ -90,6 +90,7 @@ impl Node {
         let request = ureq::http::Request::builder()
             .method(method)
             .uri(format!("http://{}{path}", self.address))
+            .header("host", "localhost:1")
             .header("authorization", format!("Bearer {token}"))
             .header("content-type", "application/json");
         let mut answer = match body {
@@ -188,9 +189,14 @@ impl Node {
         *self.cluster.view().state.disks.keys().next().unwrap()
     }
 
+    /// Waits until the node has ended, because it was removed.
+    pub(super) fn wait_for_removal(&mut self) {
+        assert!(self.running.take().unwrap().join().unwrap().is_err());
+    }
+
     /// The lines of the stream of changes.
     pub(super) fn watch(&self) -> impl Iterator<Item = Value> + use<> {
-        let request = ureq::get(format!("http://{}/v1/watch", self.address));
+        let request = ureq::get(format!("http://{}/v1/watch", self.address)).header("host", "localhost:1");
         let stream = request.header("authorization", format!("Bearer {}", self.token));
         let lines = BufReader::new(stream.call().unwrap().into_body().into_reader()).lines();
         lines.map(|line| serde_json::from_str(&line.unwrap()).unwrap())
@@ -218,8 +224,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.handle.stop();
-        let ended = self.running.take().unwrap().join();
-        if !std::thread::panicking() {
+        let ended = self.running.take().map(JoinHandle::join);
+        if let Some(ended) = ended.filter(|_| !std::thread::panicking()) {
             ended.unwrap().unwrap();
         }
     }

@@ -42,26 +42,27 @@ impl PlainNode {
     }
 }
 
-/// Asks for the status. Returns whether the answer warns of plain HTTP.
-fn get(address: &str, token: &str, security: Security) -> Result<bool, Option<Untrusted>> {
+/// Asks for the status. Returns that of the answer.
+fn get(address: &str, token: &str, security: Security) -> Result<u16, Option<Untrusted>> {
     let credentials = Credentials::new(token);
     let config = ureq::Agent::config_builder()
         .proxy(None)
+        .http_status_as_error(false)
         .timeout_global(Some(Duration::from_secs(60)));
     let request = credentials
         .agent(config.build(), security)
         .get(format!("http://{address}/v1/status"));
     let answer = request.header("authorization", credentials.bearer()).call();
     let answer = answer.map_err(|error| Untrusted::of(&error.into_io()))?;
-    Ok(answer.headers().contains_key("warning"))
+    Ok(answer.status().as_u16())
 }
 
 #[test]
-fn one_port_serves_tls_and_plain_http_and_the_token_identifies_the_cluster() {
+fn the_api_token_needs_tls_and_identifies_the_cluster() {
     let node = Node::start();
-    assert_eq!(get(&node.address, &node.token, Security::Plain), Ok(true));
+    assert_eq!(get(&node.address, &node.token, Security::Plain), Ok(403));
     for security in [Security::Tls, Security::TlsIfSupported] {
-        assert_eq!(get(&node.address, &node.token, security), Ok(false));
+        assert_eq!(get(&node.address, &node.token, security), Ok(200));
         assert_eq!(
             get(&node.address, "another", security),
             Err(Some(Untrusted::Certificate))
@@ -84,6 +85,13 @@ fn a_node_without_tls_gets_the_token_only_if_that_is_allowed() {
     );
     let why = stream.err().unwrap().to_string();
     assert!(why.contains("upgrade it"), "{why}");
+    let refusal = unibody_client::Client::new(&node.address, "token")
+        .status()
+        .unwrap_err();
+    assert!(
+        format!("{refusal:#}").contains("does not speak TLS"),
+        "{refusal:#}"
+    );
     assert_eq!(node.requests(), 0);
     get(&node.address, "token", Security::TlsIfSupported).unwrap();
     assert_eq!(node.requests(), 1);
@@ -114,7 +122,7 @@ fn stalled_handshakes_do_not_keep_others_out() {
     let mut stalled = Vec::new();
     while stalled.len() < connections::CONNECTIONS_MAX + 32 {
         stalled.extend((0..16).map(stall));
-        assert_eq!(get(&node.address, &node.token, Security::Tls), Ok(false));
+        assert_eq!(get(&node.address, &node.token, Security::Tls), Ok(200));
     }
 }
 

@@ -5,7 +5,7 @@
 //! * `raft_store`: Raft as the agent's state store; `lease`: renews the lease
 //! * `listener`: the node's port; `reach`: checks that the node can be reached at its address; `peers`, `links`: links to the
 //!   disks of other nodes
-//! * `shut_down`: the clean shutdown; `restart`: the restart in place
+//! * `shut_down`: the clean shutdown; `restart`: the restart in place; `erase`: the end of a removed node
 //!
 //! Invariants:
 //! * The data plane's lease is set only after the agent has reconciled with everything that was committed when the
@@ -13,6 +13,7 @@
 //! * Until its first lease, a process may know only an old state. It opens no disk and leaves VMs alone until then:
 //!   according to the newest state, a disk may have lost data, and a VM may have been placed on this node.
 
+mod erase;
 mod input;
 mod lease;
 mod links;
@@ -85,6 +86,7 @@ pub struct Member {
     restart: Restart,
     shutdown: shutdown::Clock,
     power_off: Option<PowerOff>,
+    erasure: Option<erase::Erasure>,
 }
 
 impl Member {
@@ -222,6 +224,7 @@ impl Member {
             restart,
             shutdown: shutdown::Clock::default(),
             power_off: None,
+            erasure: None,
         };
         member.reconcile(Cause::Tick);
         Ok(member)
@@ -368,8 +371,16 @@ impl Member {
             self.reconcile(cause);
         }
         // A removed node does not return to the cluster, so its VMs are ended.
+        let (erasure, dir) = (
+            self.erasure.take().filter(erase::Erasure::is_valid),
+            self.dir().to_owned(),
+        );
         self.vms.kill_all(&self.context);
-        self.shut_down()?;
+        let closed = self.shut_down();
+        if let Some(erasure) = erasure {
+            erasure.run(&dir);
+        }
+        closed?;
         Err(ClusterError::Removed.into())
     }
 

@@ -96,6 +96,10 @@ impl Member {
                     drop(reply.send(Ok(ledgers.wait(count).into())))
                 }));
             }
+            LocalRequest::EraseWhenRemoved { confirm } => {
+                self.prepare_erasure(confirm);
+                Ok(Value::Null)
+            }
             LocalRequest::Restart => self.prepare_restart().map(null).map_err(NodeError::Wrong),
             LocalRequest::RestartStatus => value(&self.restart.status),
             LocalRequest::Programs => {

@@ -105,7 +105,7 @@ pub(super) fn remove(w: &mut World, name: &str) {
     let _process = w.site.nodes.remove(index.unwrap());
     w.site.disks.retain(|disk| disk.node != name);
     w.site.has_lost_disk = true;
-    let line = format!("node remove {name}");
+    let line = format!("node remove {name} --force");
     w.until_with_room(&line, |w| {
         named(&w.status["nodes"], name).is_null() || w.site.attempt(&line, &["be removed"])
     });
