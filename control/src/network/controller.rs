@@ -227,7 +227,7 @@ impl Controller {
             owner: &self.owner,
             links: &links,
             firewalls: &firewalls,
-            surroundings: provider::surroundings(self.owner.node, state, &addresses, &web),
+            surroundings: provider::surroundings(&self.owner, &links, state, &addresses, &web),
             addresses,
         };
         let mut bridges = BTreeMap::new();

@@ -1,7 +1,8 @@
 //! Filters what guests send and receive: strict networks, allow lists and limits on traffic. Each node has one table of nftables for
 //! its own taps.
 //!
-//! The rules keep no state, because tracked connections would not follow a guest to another node.
+//! The rules use no tracked connections, because those would not follow a guest to another node. TCP needs no state, since only a
+//! request to connect opens anything. For UDP and pings, sets remember to whom each guest has sent. They outlive changes of the rules.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,21 +13,23 @@ use super::records::{Records, Tap};
 use super::rules;
 use super::tool::{NFT, nft};
 
-/// What passes every allow list: the replies to the guest, and what it needs to get an address and to find its neighbours.
+/// What passes every allow list: the replies to the guest that need no state, and what it needs to get an address and to find its neighbours.
 const REPLIES: &str = "ether type != { ip, ip6, arp } drop
 ether type arp return
 tcp flags & (syn | ack) != syn return
-udp dport 32768-65535 return
 udp sport 67 udp dport 68 return
 udp sport 547 udp dport 546 return
-icmp type { echo-reply, destination-unreachable, time-exceeded, parameter-problem } return
-icmpv6 type { echo-reply, destination-unreachable, time-exceeded, parameter-problem, packet-too-big } return
+icmp type { destination-unreachable, time-exceeded, parameter-problem } return
+icmpv6 type { destination-unreachable, time-exceeded, parameter-problem, packet-too-big } return
 icmpv6 type { mld-listener-query, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert } return
 ip protocol igmp return
 # The first fragment decides. One at offset 1 could overwrite the flags of TCP.
 ip frag-off & 0x1fff > 1 return
 frag frag-off > 1 return
 ";
+
+/// The size and the timeout of the sets that remember to whom a guest has sent.
+const MEMORY: &str = "flags dynamic, timeout; timeout 3m; size 65535";
 
 /// The bit of a MAC that marks broadcasts and multicasts.
 const GROUP: &str = "01:00:00:00:00:00";
@@ -46,25 +49,82 @@ impl Filters {
     ) -> Result<(), String> {
         let table = format!("unibody_strict_{:016x}", me.0);
         let body = table_body(state, records, notices);
-        let mut text = rules::delete(&table);
+        let list = || NFT.run(&["--terse", "list", "table", "bridge", &table]).ok();
+        let before = (!body.is_empty()).then(list).flatten();
+        if self
+            .0
+            .as_ref()
+            .is_some_and(|(written, listed)| *written == body && *listed == before)
+        {
+            return Ok(());
+        }
+        let mut text = before.map_or_else(|| rules::delete(&table), |listed| empty(&table, &listed, &body));
         if !body.is_empty() {
             text += &format!("table bridge {table} {{\n{body}}}\n");
         }
-        let list = || {
-            (!body.is_empty())
-                .then(|| NFT.run(&["list", "table", "bridge", &table]))
-                .transpose()
-        };
-        if !self
-            .0
-            .as_ref()
-            .is_some_and(|(written, listed)| *written == text && list().as_ref() == Ok(listed))
-        {
-            nft(&text)?;
-            self.0 = Some((text, list()?));
-        }
+        nft(&text)?;
+        let after = (!body.is_empty()).then(list).flatten();
+        self.0 = Some((body, after));
         Ok(())
     }
+}
+
+/// Removes all that `nft` has `listed` of a table, except for the sets that its next `body` has too.
+fn empty(table: &str, listed: &str, body: &str) -> String {
+    let mut text = format!("flush table bridge {table}\n");
+    for line in listed.lines() {
+        match Vec::from_iter(line.split_whitespace())[..] {
+            ["set", name, "{"] if body.contains(&format!("set {name} ")) => {}
+            [kind @ ("set" | "chain"), name, "{"] => {
+                text += &format!("delete {kind} bridge {table} {name}\n")
+            }
+            _ => {}
+        }
+    }
+    text
+}
+
+/// The sets of a tap with an allow list, the rules that note to whom its guest sends, and those that admit their replies.
+fn replies(tap: &str) -> [String; 3] {
+    let [mut sets, mut sent, mut answered] = [const { String::new() }; 3];
+    for (ip, kind, icmp) in [("ip", "ipv4_addr", "icmp"), ("ip6", "ipv6_addr", "icmpv6")] {
+        let (udp, ping) = (format!("{tap}_{ip}_udp"), format!("{tap}_{ip}_ping"));
+        sets += &format!("set {udp} {{ type {kind} . inet_service . inet_service; {MEMORY}; }}\n");
+        sets += &format!("set {ping} {{ type {kind}; {MEMORY}; }}\n");
+        sent += &format!("update @{udp} {{ {ip} daddr . udp dport . udp sport }}\n");
+        sent += &format!("{icmp} type echo-request update @{ping} {{ {ip} daddr }}\n");
+        let flow = format!("{ip} saddr . udp sport . udp dport");
+        answered += &format!("{flow} @{udp} update @{udp} {{ {flow} }} return\n");
+        answered += &format!("{icmp} type echo-reply {ip} saddr @{ping} return\n");
+    }
+    [sets, sent, answered]
+}
+
+/// Drops what a guest sends from the static addresses of the other VMs in its network.
+fn not_of_others(state: &State, name: &str, network: &str) -> String {
+    let others = state.vms.iter().filter(|(other, _)| *other != name);
+    let taken = others
+        .flat_map(|(_, vm)| vm.static_ips())
+        .filter(|(of, _)| *of == network);
+    let (mut ipv4, mut ipv6, mut targets) = (Vec::new(), Vec::new(), Vec::new());
+    for ip in BTreeSet::from_iter(taken.map(|(_, ip)| ip)) {
+        match ip {
+            IpAddr::V4(ip) => ipv4.push(ip.to_string()),
+            IpAddr::V6(ip) => {
+                ipv6.push(ip.to_string());
+                targets.push(format!("{:#x}", ip.to_bits()));
+            }
+        }
+    }
+    let all = [
+        ("ip saddr", &ipv4),
+        ("arp saddr ip", &ipv4),
+        ("ip6 saddr", &ipv6),
+        ("icmpv6 type nd-neighbor-advert @th,64,128", &targets),
+    ];
+    let used = all.into_iter().filter(|(_, values)| !values.is_empty());
+    used.map(|(field, values)| format!("{field} {{ {} }} drop\n", values.join(", ")))
+        .collect()
 }
 
 /// The NIC of the present definition for one of the VM's taps. If its MAC has changed since the start, its place in the network tells.
@@ -115,7 +175,13 @@ fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) 
         let bound = match (tap.guest, tap.mac()) {
             _ if !network.strict && addresses.is_empty() => String::new(),
             (Some((mac, address)), _) => own_mac(mac) + &nat_address(address),
-            (None, Some(mac)) if network.subnet().is_none() => own_mac(mac) + &bridged(mac, addresses),
+            (None, Some(mac)) if network.subnet().is_none() => {
+                // An admin may list the address of another VM, for guests that take it over from each other.
+                let is_listed = filter.is_some_and(Filter::knows_addresses);
+                let network = tap.network.as_deref().filter(|_| !is_listed);
+                let taken = network.map(|network| not_of_others(state, name, network));
+                own_mac(mac) + &taken.unwrap_or_default() + &bridged(mac, addresses)
+            }
             _ => {
                 notices.insert(format!("an older version has started VM {name}, so it is not bound to its addresses: restart or migrate it"));
                 String::new()
@@ -131,15 +197,21 @@ fn table_body(state: &State, records: &Records, notices: &mut BTreeSet<String>) 
                 .concat(),
         };
         // What the rules drop must not use up the rate. So the rules return what may pass, and the rate comes after them.
-        let allowed = filter.and_then(|filter| filter.allow.as_deref()).map(allow_list);
-        for ((ending, rules), jumps) in [("", bound), ("_in", allowed.unwrap_or_default())]
-            .into_iter()
-            .zip(&mut jumps)
+        let list = filter.and_then(|filter| filter.allow.as_deref());
+        let [sets, sent, answered] = list.map(|_| replies(&tap.name)).unwrap_or_default();
+        let allowed = list.map(|list| answered + &allow_list(list));
+        body += &sets;
+        for ((ending, rules, passed), jumps) in [
+            ("", bound, sent),
+            ("_in", allowed.unwrap_or_default(), String::new()),
+        ]
+        .into_iter()
+        .zip(&mut jumps)
         {
-            if !rules.is_empty() || !rate.is_empty() {
+            if !rules.is_empty() || !rate.is_empty() || !passed.is_empty() {
                 let chain = format!("{}{ending}", tap.name);
                 body += &format!(
-                    "chain {chain}_rules {{\n{rules}}}\nchain {chain} {{\njump {chain}_rules\n{rate}}}\n"
+                    "chain {chain}_rules {{\n{rules}}}\nchain {chain} {{\njump {chain}_rules\n{rate}{passed}}}\n"
                 );
                 jumps.push(format!("\"{}\" : goto {chain}", tap.name));
             }

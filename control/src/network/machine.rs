@@ -125,13 +125,27 @@ impl Route {
     }
 }
 
-/// Whether the main routing table has a default route for IPv4. True if that is not known.
-pub(super) fn has_default_route() -> bool {
-    let is_default = |line: &str| line.split_whitespace().nth(1) == Some("00000000");
-    std::fs::read_to_string("/proc/net/route").map_or(true, |routes| routes.lines().any(is_default))
+/// The interfaces of the default routes for IPv4 in the main routing table.
+pub(super) fn uplinks() -> Vec<String> {
+    let uplink = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+        [interface, "00000000", ..] => Some(interface.to_owned()),
+        _ => None,
+    };
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    routes.lines().filter_map(uplink).collect()
 }
 
-fn list<T: DeserializeOwned>(arguments: &[&str]) -> Result<T, String> {
+/// How many connections the kernel can track. It tells that only once it tracks any.
+pub(super) fn connections_max() -> u32 {
+    let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max").unwrap_or_default();
+    text.trim()
+        .parse()
+        .ok()
+        .filter(|most| *most > 0)
+        .unwrap_or(1 << 16)
+}
+
+pub(super) fn list<T: DeserializeOwned>(arguments: &[&str]) -> Result<T, String> {
     serde_json::from_str(&IP.run(arguments)?).map_err(|error| {
         format!(
             "the output of `ip {}` can not be read: {error}",

@@ -6,7 +6,7 @@
 //!   impossible on this machine
 //! * `devices`, `rules`: the texts for `ip` and `nft`; `tool`: runs these programs
 //! * `dnsmasq`, `tunnel`, `firewall`: DHCP and DNS, the other machines, and other firewalls; `report`: the status
-//! * `wireguard`: encrypts the tunnels; `filters`: what guests may send and receive
+//! * `wireguard`: encrypts the tunnels; `filters`: what guests may send and receive; `storage`: guards the nodes' own network
 //!
 //! Invariant: a tap is fenced and joined to its bridge before the VMM starts, and stays fenced until the VMM has ended.
 
@@ -24,6 +24,7 @@ mod records;
 mod report;
 mod rules;
 mod speed;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod tool;
@@ -176,6 +177,17 @@ impl Networks {
     pub(crate) fn survey(&self, state: &State) -> BTreeMap<String, String> {
         let (survey, wireguard) = (Survey::read(), wireguard::check());
         let mut lacks = BTreeMap::new();
+        let has_other_machines = || {
+            let addresses = state
+                .servers()
+                .filter_map(|(id, node)| Some((*id, tunnel::resolve(node.addresses.first()?)?)));
+            let links = survey.as_ref().map(|survey| &survey.links);
+            links.is_ok_and(|links| {
+                !tunnel::Ends::new(self.owner.node, &addresses.collect(), links)
+                    .peers
+                    .is_empty()
+            })
+        };
         for (name, network) in &state.networks {
             let survey = survey.as_ref().map_err(Clone::clone);
             let encrypts =
@@ -187,6 +199,12 @@ impl Networks {
             if let Err(why) = survey
                 .and_then(|survey| survey.check(&self.owner, name, network))
                 .and(encrypts)
+                .and_then(
+                    |()| match state.awaits_encryption(network) && has_other_machines() {
+                        true => Err(provider::lacks_encryption(name)),
+                        false => Ok(()),
+                    },
+                )
             {
                 lacks.insert(name.clone(), why);
             }

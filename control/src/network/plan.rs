@@ -54,6 +54,8 @@ pub(super) struct Nat {
     pub(super) subnet: Subnet,
     pub(super) port: u16,
     pub(super) mtu: u32,
+    pub(super) is_strict: bool,
+    pub(super) reaches_storage: bool,
 }
 
 /// A network as one node provides it.
@@ -71,6 +73,8 @@ impl<'a> Kind<'a> {
                 subnet,
                 port,
                 mtu: mtu.into(),
+                is_strict: network.strict,
+                reaches_storage: network.reaches_storage,
             }),
             NetworkKind::Bridge {
                 interface,

@@ -7,15 +7,16 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use unibody_state::{EventKind, NodeId, State};
+use unibody_state::{EventKind, FORMAT_WITH_SAFE_DEFAULTS, NodeId, State};
 
 use super::devices::{self, Bridge};
 use super::dnsmasq::Server;
 use super::firewall::Firewalls;
-use super::machine::Links;
+use super::machine::{self, Links};
 use super::plan::{self, Guest, Key, Kind, Nat, Owner};
 use super::rules::{self, Surroundings};
-use super::tool::{BRIDGE, ETHTOOL, NFT, NMCLI, ip, nft};
+use super::storage;
+use super::tool::{BRIDGE, ETHTOOL, NFT, NMCLI, TC, ip, nft};
 use super::tunnel::{Addresses, Ends, Probe, guest_mtu, probe_plain};
 use super::wireguard::{self, Carrier, INNER_PORT, RANGES};
 use crate::raft::Cluster;
@@ -32,24 +33,39 @@ pub(super) struct Round<'a> {
 }
 
 pub(super) fn surroundings(
-    me: NodeId,
+    owner: &Owner,
+    links: &Links,
     state: &State,
     addresses: &Addresses,
     web: &Addresses,
 ) -> Surroundings {
-    let port = |network| match Kind::of(network, me) {
+    let port = |network| match Kind::of(network, owner.node) {
         Kind::Nat(nat) => Some(nat.port),
         Kind::Bridged(..) => None,
     };
     let tunnels: BTreeSet<u16> = state.networks.values().filter_map(port).collect();
     let inner_port = (INNER_PORT..).find(|port| !tunnels.contains(port));
+    let nodes = addresses.values().flatten().copied().collect();
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let repositories = state.backups.repositories.iter();
     Surroundings {
-        nodes: addresses.values().flatten().copied().collect(),
+        subnets: storage::subnets(owner, links, &machine::uplinks(), &nodes),
+        shares: storage::nfs_servers(&mounts, repositories.map(|one| &*one.location)),
+        connections_max: machine::connections_max(),
+        nodes,
         web: web.values().flatten().copied().collect(),
         published: state.vms.counts().ports.keys().copied().collect(),
         tunnels,
         inner_port: inner_port.filter(|_| state.keys.encrypts_tunnels),
     }
+}
+
+/// Why a network has no tunnel.
+pub(super) fn lacks_encryption(name: &str) -> String {
+    format!(
+        "its tunnel to other machines would not be encrypted: install wireguard-tools and the kernel's module on all servers, or run \
+         `unibody network set {name} --plain-tunnel on`"
+    )
 }
 
 /// Provides one network while VMs of this node use it.
@@ -63,6 +79,8 @@ pub(super) struct Provider {
     /// `dnsmasq` may not have read its files: an earlier process can have ended between writing them and the signal.
     needs_reload: bool,
     probe: Probe,
+    /// The bridge has its filter of `tc`.
+    drops_unmarked: bool,
     /// Problems from the last round that do not keep a VM from starting.
     pub(super) warnings: Vec<String>,
 }
@@ -76,6 +94,7 @@ impl Provider {
             guests: None,
             needs_reload: true,
             probe: Probe::default(),
+            drops_unmarked: false,
             warnings: Vec::new(),
         }
     }
@@ -112,6 +131,7 @@ impl Provider {
         ip(&devices::bridged(round.owner, round.links, key, link, vlan))?;
         disable_ipv6(&key.bridge());
         disable_ipv6(&key.vlan_link());
+        self.drop_unmarked(round);
         self.warnings.extend(round.firewalls.open(key, None).err());
         Ok(Bridge {
             name: key.bridge(),
@@ -130,10 +150,17 @@ impl Provider {
             ip(&commands)?;
         }
         disable_ipv6(&key.bridge());
+        self.drop_unmarked(round);
+        storage::guard(&round.surroundings.subnets, key)?;
         switch_on("/proc/sys/net/ipv4/ip_forward")?;
         let mut servers = round.addresses.clone();
         servers.retain(|node, _| !round.state.is_witness(*node));
-        let ends = Ends::new(round.owner.node, &servers, round.links);
+        let mut ends = Ends::new(round.owner.node, &servers, round.links);
+        let network = round.state.networks.get(&self.name);
+        if !ends.peers.is_empty() && network.is_some_and(|network| round.state.awaits_encryption(network)) {
+            ends.peers.clear();
+            self.warnings.push(lacks_encryption(&self.name));
+        }
         let carrier = self.connect(round, nat, &servers, &ends)?;
         if self.guests.is_none() || !server.is_running() {
             let guests = plan::guests(round.state, &self.name);
@@ -145,17 +172,53 @@ impl Provider {
         let tunnel = (!ends.peers.is_empty()).then_some((uplink.map(|link| &*link.name), nat.port));
         self.warnings.extend(round.firewalls.open(key, tunnel).err());
         self.warnings.extend(round.firewalls.check_ufw(nat.port).err());
-        if !super::machine::has_default_route() {
+        if machine::uplinks().is_empty() {
             self.warnings.push(
                 "the node has no default route for IPv4, so its guests do not reach the internet".into(),
             );
         }
         self.check_tunnel(round, nat, &ends, carrier.as_ref());
+        self.check_connections(round);
         Ok(Bridge {
             name: key.bridge(),
             mtu: nat.mtu,
             key,
         })
+    }
+
+    /// Makes the bridge pass nothing to or from the machine while the tables are missing.
+    fn drop_unmarked(&mut self, round: &Round) {
+        self.drops_unmarked &= round.links.get(&self.key.bridge()).is_some();
+        // The tables of an older version, to which the node may still return, mark nothing.
+        if !self.drops_unmarked && round.state.format >= FORMAT_WITH_SAFE_DEFAULTS {
+            match TC.feed(&["-batch", "-"], &rules::drop_unmarked(self.key)) {
+                Ok(_) => self.drops_unmarked = true,
+                Err(why) => self
+                    .warnings
+                    .push(format!("a flush of nftables would lift its isolation: {why}")),
+            }
+        }
+    }
+
+    /// Names the guests that were refused a connection in the last minutes.
+    fn check_connections(&mut self, round: &Round) {
+        let listed = NFT
+            .run(&["list", "set", "inet", &self.key.table(), "crowded"])
+            .unwrap_or_default();
+        let words = listed.split([' ', ',', '\n', '\t']);
+        let crowded = BTreeSet::<std::net::Ipv4Addr>::from_iter(words.filter_map(|word| word.parse().ok()));
+        for guest in self
+            .guests
+            .iter()
+            .flatten()
+            .filter(|guest| crowded.contains(&guest.address))
+        {
+            self.warnings.push(format!(
+                "VM {} is refused connections, because a guest may have {}: raise net.netfilter.nf_conntrack_max if it needs more",
+                guest.name,
+                round.surroundings.connections_of_guest()
+            ));
+        }
     }
 
     /// Makes the tunnel, and the device that encrypts it if there is to be one.
@@ -262,7 +325,8 @@ impl Provider {
     }
 
     fn write_rules(&mut self, round: &Round, text: String) -> Result<(), String> {
-        let list_one = |family| NFT.run(&["list", "table", family, &self.key.table()]);
+        // The elements of sets change with the traffic.
+        let list_one = |family| NFT.run(&["--terse", "list", "table", family, &self.key.table()]);
         let list = || Ok::<_, String>(list_one("inet")? + &list_one("bridge")?);
         let mut was_deleted = false;
         if let Some((_, listed)) = self.rules.as_ref().filter(|(written, _)| *written == text) {
@@ -288,6 +352,7 @@ impl Provider {
 pub(super) fn remove(owner: &Owner, key: Key, links: &Links, firewalls: &Firewalls) -> Result<(), String> {
     Server::new(key).remove();
     firewalls.close(key)?;
+    storage::forget(key)?;
     // The bridge is the last, so that the next round finds the network again if this one is interrupted.
     ip(&devices::delete(links, [key.tunnel(), key.vlan_link()]))?;
     wireguard::remove_unused(owner, &Links::read()?)?;

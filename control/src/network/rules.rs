@@ -2,12 +2,21 @@
 //!
 //! Each network has tables of its own. Their text is the same for all nodes in one network namespace: it names the
 //! ports of the bridge by their device group, and no single tap.
+//!
+//! The tables mark what passes between a bridge and its machine, and a filter of `tc` drops the rest. So without the tables, as after
+//! `nft flush ruleset`, nothing passes.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::plan::{DNS_PORT, Key, Nat, WIREGUARD};
+use super::storage::NodeSubnet;
+
+/// The bit of a packet's mark that says that it has passed the tables.
+const PASSED: u32 = 0x2000;
+/// The port of NFS.
+const NFS: u16 = 2049;
 
 /// What the rules need to know about the cluster.
 #[derive(Debug, Default)]
@@ -22,9 +31,20 @@ pub(super) struct Surroundings {
     pub(super) tunnels: BTreeSet<u16>,
     /// If they are encrypted: the port of VXLAN within WireGuard.
     pub(super) inner_port: Option<u16>,
+    /// The subnets in which this machine has the address of a node.
+    pub(super) subnets: Vec<NodeSubnet>,
+    /// The NFS servers of the repositories that it has mounted.
+    pub(super) shares: BTreeSet<Ipv4Addr>,
+    /// How many connections it can track, for its guests and for itself.
+    pub(super) connections_max: u32,
 }
 
 impl Surroundings {
+    /// How many connections one address may have.
+    pub(super) fn connections_of_guest(&self) -> u32 {
+        self.connections_max / 16
+    }
+
     /// Guests that began before the encryption keep the default MTU. Their TCP is held to what fits into 1500 bytes with WireGuard.
     pub(super) fn tcp_mtu(&self, nat: &Nat) -> Option<u32> {
         let fits = if self.nodes.iter().any(IpAddr::is_ipv6) {
@@ -55,6 +75,23 @@ fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>)
             elements.join(", ")
         ),
     }
+}
+
+/// The commands for `tc` that drop what the tables of a bridge have not marked. The program is classic BPF: load the mark, test
+/// the bit, and go on or drop.
+pub(super) fn drop_unmarked(key: Key) -> String {
+    let bridge = key.bridge();
+    let program = format!("4,32 0 0 4294963220,69 0 1 {PASSED},6 0 0 4294967295,6 0 0 2");
+    let filter = |side: &str, protocol: &str| {
+        format!(
+            "filter replace dev {bridge} {side} protocol {protocol} priority 1 handle 1 bpf direct-action bytecode \"{program}\"\n"
+        )
+    };
+    format!(
+        "qdisc replace dev {bridge} clsact\n{}{}",
+        filter("ingress", "all"),
+        filter("egress", "ip")
+    )
 }
 
 /// Replaces the rules of a NAT network.
@@ -95,15 +132,43 @@ pub(super) fn nat(key: Key, nat: &Nat, around: &Surroundings) -> String {
     let leaks = around.inner_port.map_or_else(String::new, |inner| {
         format!("ip daddr 169.254.0.0/16 udp dport {inner} oifname != \"{WIREGUARD}*\" drop")
     });
-    let delete = delete(&table);
+    let mut storage = String::new();
+    if !nat.reaches_storage {
+        let subnets = around.subnets.iter().filter(|subnet| subnet.is_storage);
+        storage.extend(subnets.map(|subnet| format!("ip daddr {subnet} drop\n")));
+        let nfs = |server| format!("ip daddr {server} meta l4proto {{ tcp, udp }} th dport {NFS} drop\n");
+        storage.extend(around.shares.iter().map(nfs));
+    }
+    let of_guest = around.connections_of_guest();
+    // A guest that may use any address is bound only by a limit on its whole network.
+    let of_network = match nat.is_strict {
+        true => String::new(),
+        false => format!("ct count over {} goto too_many", 2 * of_guest),
+    };
+    let mark = format!("meta mark set meta mark | {PASSED}");
+    let (unmarked, delete) = (!PASSED, delete(&table));
     format!(
         r#"{delete}
 table inet {table} {{
+    set connections {{ type ipv4_addr; flags dynamic; size 65535; }}
+    set crowded {{ type ipv4_addr; flags dynamic, timeout; timeout 5m; size 65535; }}
     {nodes4}
     {nodes6}
     {web4}
     {published}
     {tunnels}
+    chain too_many {{
+        update @crowded {{ ip saddr }}
+        drop
+    }}
+    chain new_connection {{
+        {of_network}
+        add @connections {{ ip saddr ct count over {of_guest} }} goto too_many
+    }}
+    chain count {{
+        type filter hook prerouting priority -150;
+        iifname "{bridge}" ct state new goto new_connection
+    }}
     chain to_any_node {{
         ct direction reply accept
         ip protocol icmp ct state related accept
@@ -119,6 +184,7 @@ table inet {table} {{
         goto to_any_node
     }}
     chain to_outside {{
+        meta mark set meta mark & {unmarked}
         ip saddr != {subnet} drop
         # NAT would not translate these.
         ct state invalid drop
@@ -128,6 +194,7 @@ table inet {table} {{
         udp dport @tunnels drop
         ip daddr @nodes4 goto to_any_node
         ip daddr @web4 goto to_any_node
+        {storage}
     }}
     chain input {{
         type filter hook input priority -10;
@@ -138,22 +205,28 @@ table inet {table} {{
     chain output {{
         type filter hook output priority -10;
         {leaks}
+        oifname "{bridge}" {mark}
     }}
     chain forward {{
         type filter hook forward priority -10;
         # With br_netfilter, frames between guests pass this hook.
         iifname "{bridge}" oifname "{bridge}" accept
         iifname "{bridge}" goto to_outside
-        oifname "{bridge}" ct state established,related accept
+        oifname "{bridge}" ct state established,related {mark} accept
         oifname "{bridge}" drop
     }}
     chain prerouting {{
         type nat hook prerouting priority -110;
         iifname "{bridge}" ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}
     }}
+    chain translate {{
+        # Servers take a port below 1024 for a proof that root on the node asks.
+        meta l4proto {{ tcp, udp }} masquerade to :1024-65535
+        masquerade
+    }}
     chain postrouting {{
         type nat hook postrouting priority 90;
-        ip saddr {subnet} oifname != "{bridge}" oifname != "lo" masquerade
+        ip saddr {subnet} oifname != "{bridge}" oifname != "lo" goto translate
     }}
 }}
 table bridge {table} {{
@@ -175,6 +248,7 @@ table bridge {table} {{
     chain input {{
         type filter hook input priority -290;
         iifname "{tunnel}" drop
+        iifgroup {group} {mark}
     }}
     chain output {{
         type filter hook output priority -290;
@@ -193,6 +267,11 @@ pub(super) fn bridged(key: Key) -> String {
     format!(
         r#"{delete}
 table inet {table} {{
+    # With br_netfilter, the guests' connections would fill the node's table.
+    chain prerouting {{
+        type filter hook prerouting priority raw;
+        iifname "{bridge}" notrack
+    }}
     chain input {{
         type filter hook input priority -10;
         iifname "{bridge}" drop

@@ -14,7 +14,7 @@ use super::plan::{Guest, Key, Nat, Owner};
 use super::records::{Record, RecordDir, Records};
 use super::rules::Surroundings;
 use super::tunnel::{Ends, Resolver, guest_mtu};
-use super::{devices, dnsmasq, rules};
+use super::{devices, dnsmasq, rules, storage};
 
 const KEY: Key = Key(0xabc);
 const ME: NodeId = NodeId(1);
@@ -28,6 +28,8 @@ fn nat() -> Nat {
         subnet: "10.200.0.0/20".parse().unwrap(),
         port: 7400,
         mtu: 1400,
+        is_strict: true,
+        reaches_storage: false,
     }
 }
 
@@ -56,6 +58,53 @@ fn link_local_addresses_are_dropped_before_any_way_out() {
         "{before}"
     );
     assert!(text.contains("iifname \"ubr000abc\" goto to_outside"));
+}
+
+#[test]
+fn the_subnet_of_the_nodes_is_for_storage_unless_it_is_the_lan() {
+    let users = json!({ "ifname": "eth1", "addr_info": [{ "local": "192.0.2.1", "prefixlen": 24 }] });
+    for (more, uplink, is_storage) in [
+        (&[][..], None, false),
+        (&[users.clone()], Some("eth0"), false),
+        (&[users.clone()], Some("eth1"), true),
+        (&[users.clone()], None, true),
+    ] {
+        let uplinks = Vec::from_iter(uplink.map(String::from));
+        let found = storage::subnets(&owner(), &links(more), &uplinks, &[ip("10.0.0.1")].into());
+        let found = Vec::from_iter(found.iter().map(|subnet| (subnet.to_string(), subnet.is_storage)));
+        assert_eq!(found, [("10.0.0.0/24".into(), is_storage)]);
+    }
+}
+
+#[test]
+fn only_nfs_is_closed_on_the_server_of_a_repository() {
+    let mounts = "nas:/a /mnt/our\\040nas nfs4 rw,clientaddr=192.0.2.1,addr=192.0.2.9 0 0\nfiles:/b /mnt/our nfs rw,addr=192.0.2.8 0 0";
+    let around = Surroundings {
+        shares: storage::nfs_servers(mounts, ["s3:host/bucket", "/mnt/our nas/backups"].into_iter()),
+        ..Surroundings::default()
+    };
+    let text = |reaches_storage| {
+        rules::nat(
+            KEY,
+            &Nat {
+                reaches_storage,
+                ..nat()
+            },
+            &around,
+        )
+    };
+    let lines = |text: String| {
+        Vec::from_iter(
+            text.lines()
+                .filter(|line| line.contains("192.0.2."))
+                .map(|line| line.trim().to_owned()),
+        )
+    };
+    assert_eq!(
+        lines(text(false)),
+        ["ip daddr 192.0.2.9 meta l4proto { tcp, udp } th dport 2049 drop"]
+    );
+    assert_eq!(lines(text(true)), [""; 0]);
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub(super) const IPTABLES: Tool = Tool("iptables", "iptables");
 pub(super) const MODPROBE: Tool = Tool("modprobe", "kmod");
 pub(super) const NFT: Tool = Tool("nft", "nftables");
 pub(super) const NMCLI: Tool = Tool("nmcli", "network-manager");
+pub(super) const TC: Tool = Tool("tc", "iproute2");
 pub(super) const WG: Tool = Tool("wg", "wireguard-tools");
 
 impl Tool {

@@ -84,6 +84,9 @@ impl Plan {
             let has_format = cluster.plan.program.is_some() || status["format"] == unibody_state::FORMAT;
             (votes && count("disks", "state", "online") == disks && has_format).then_some(())
         });
+        if cluster.plan.net.is_some() && cluster.plan.program.is_none() {
+            cluster.allow_plain_tunnel("default");
+        }
         cluster
     }
 }
@@ -124,6 +127,11 @@ impl Cluster {
     /// The machines of the nodes.
     pub fn net(&self) -> &Net {
         self.plan.net.as_ref().expect("the cluster should be on a net")
+    }
+
+    /// Lets a NAT network span machines whose kernel lacks WireGuard.
+    pub fn allow_plain_tunnel(&self, network: &str) {
+        self.run(1, &["network", "set", network, "--plain-tunnel", "on"]);
     }
 
     /// The namespace of a node's machine.

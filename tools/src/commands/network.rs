@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use unibody_client::Client;
 use unibody_client::api::{NetworkEdit, NewNetwork};
+use unibody_state::NetworkRights;
 
 use crate::flags::node::NodeArgs;
 use crate::output;
@@ -67,6 +68,12 @@ enum NetworkCommand {
         /// Whether a guest can send only from its own MAC and addresses. Turn it off for guests that route.
         #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on"])]
         strict: Option<String>,
+        /// Whether the guests of a NAT network reach the nodes' storage network, and the NFS of repositories.
+        #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on", "strict"])]
+        storage: Option<String>,
+        /// Whether a NAT network spans machines without encryption, until all servers have WireGuard.
+        #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on", "strict"])]
+        plain_tunnel: Option<String>,
     },
     /// Delete a network that no VM uses.
     Delete {
@@ -136,12 +143,26 @@ pub(crate) fn run(args: NetworkArgs, out: Out) -> Result<()> {
             mtu,
             on,
             strict,
+            storage,
+            plain_tunnel,
         } => {
+            let [strict, storage, plain_tunnel] =
+                [strict, storage, plain_tunnel].map(|word| Some(word? == "on"));
+            if storage.or(plain_tunnel).is_some() {
+                client.set_network_rights(
+                    &name,
+                    NetworkRights {
+                        storage,
+                        plain_tunnel,
+                    },
+                )?;
+                return show(&client, &name, out);
+            }
             let (None, exceptions) = interfaces(&on)? else {
                 bail!("the interface is changed for each node: write --interface NODE:INTERFACE");
             };
             let edit = NetworkEdit {
-                strict: strict.map(|word| word == "on"),
+                strict,
                 subnet,
                 mtu,
                 exceptions,

@@ -85,6 +85,9 @@ fn check_strict(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
             icmpv6(a, b, 134, 0),
         ]
     };
+    wait_until("the network works", || rarp(None));
+    assert_eq!(harms(), [false; 4], "a new network should be strict");
+    cluster.run(1, &words("network edit lan --strict off"));
     wait_until("all passes in a plain network", || harms() == [true; 4]);
     cluster.run(1, &words("network edit lan --strict on"));
     wait_until("nothing harmful passes", || harms() == [false; 4]);
@@ -114,6 +117,13 @@ fn check_addresses(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
         ]
     };
     wait_until("any address passes", || poses() == [true; 3]);
+    let keys = "[cloud_init]\ninstance = 'c'\n[[networks]]\nnetwork = 'lan'\nip = ['192.168.5.77/24', '2001:db8::177/64', '2001:db8::200/64']";
+    define(cluster, "c", keys);
+    wait_until("the static addresses of another VM are dropped", || {
+        poses() == [false; 3]
+    });
+    cluster.run(1, &words("vm delete c"));
+    wait_until("they are free again", || poses() == [true; 3]);
     define_a(cluster, ADDRESSES);
     wait_until("foreign addresses are dropped", || poses() == [false; 3]);
     for guest in [a, b] {
@@ -146,9 +156,16 @@ fn check_allow_list(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
         "replies should come in"
     );
     let (client, server) = (a.udp(0), b.udp(53));
+    assert!(!passes(&server, &client), "a high port should not be open");
+    assert!(send(&client, &server, LONG).is_some() && !passes(&b.udp(54), &client));
+    // Another rule must not make the node forget whom the guest has asked.
+    define_a(cluster, &format!("{ADDRESSES}\nallow = ['udp/5002']"));
+    wait_until("the new list applies", || passes(&b.udp(0), &a.udp(5002)));
     server.send_to(&[7; 5000], client.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(LONG)).unwrap();
     assert_eq!(client.recv(&mut [0; 6000]).unwrap(), 5000, "so should fragments");
+    define_a(cluster, ADDRESSES);
+    wait_until("the list is gone", || passes(&b.udp(0), &a.udp(0)));
 }
 
 /// A flood of broadcasts leaves the rate for other frames.

@@ -9,6 +9,7 @@ mod fencing;
 mod filters;
 mod guest;
 mod homes;
+mod isolation;
 pub(crate) mod linux_life;
 mod load;
 pub(crate) mod moves;
@@ -272,7 +273,10 @@ fn a_node_is_replaced_by_one_with_empty_disks() {
         };
         status.as_ref().is_some_and(without)
     });
-    cluster.lock().unwrap().run(1, &["node", "remove", "n3"]);
+    cluster
+        .lock()
+        .unwrap()
+        .run(1, &["node", "remove", "n3", "--force"]);
     load.answers(1000);
     load.end();
     end(cluster);
@@ -306,7 +310,7 @@ fn a_node_without_its_state_joins_under_another_name_and_keeps_its_disk() {
         };
         cluster.try_status(2).as_ref().is_some_and(has_moved)
     });
-    cluster.run(2, &["node", "remove", "n1"]);
+    cluster.run(2, &["node", "remove", "n1", "--force"]);
     wait_until("full redundancy is back", || {
         let is_healthy = |volume: serde_json::Value| volume["in_sync"] == volume["replicas"];
         cluster.volume().is_some_and(is_healthy)

@@ -124,6 +124,7 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     must(&first, "ip link add name ubr000000 type bridge");
     slow_failover(&cluster);
     create(&cluster, "lab --subnet 192.168.99.0/24 --mtu 1350");
+    cluster.allow_plain_tunnel("lab");
     // The guards must hold without that.
     cluster.run(1, &["network", "edit", "lab", "--strict", "off"]);
     cluster.run(1, &["network", "edit", "lab", "--subnet", "192.168.77.0/24"]);

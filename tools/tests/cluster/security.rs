@@ -247,6 +247,7 @@ fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
     let mut cluster = Plan::on(net).start(2, 0);
     slow_failover(&cluster);
     cluster.run(1, &words("network create lab --subnet 192.168.77.0/24"));
+    cluster.allow_plain_tunnel("lab");
     let [a, b] = [(1, "a"), (2, "b")].map(|(node, name)| {
         define(&cluster, name, "networks = [{ network = 'lab' }]");
         FakeGuest::start(&cluster, node, name, None)

@@ -103,6 +103,7 @@ fn an_ova_is_imported_in_the_browser_and_boots_migrates_and_fails_over() {
     };
     let mut cluster = start(Plan::on(net), 3);
     cluster.run(1, &words("network create office"));
+    cluster.allow_plain_tunnel("office");
     cluster.shell(&format!(
         "cp '{ROOT}/tests/fuzz/corpus/vm_description/vmware.ovf' erp.ovf; truncate -s 64M second
         pack() {{ qemu-img convert -O vmdk -o subformat=streamOptimized \"$1\" erp-disk$2.vmdk; }}; pack {:?} 1; pack second 2
