@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use unibody_client::Target;
 use unibody_client::waits::{Explanation, Interval, Readings};
-use unibody_state::is_name;
+use unibody_state::{is_name, why_unfinished};
 use unibody_vmm_adapter::RuntimeRoot;
 
 use crate::flags::node::NodeArgs;
@@ -67,7 +67,8 @@ fn socket_of(target: &Target, name: &str, writes: bool) -> Result<PathBuf> {
     target.local_socket(name)
 }
 
-fn names_of(target: &Target, sockets: &[PathBuf]) -> Result<Vec<String>> {
+/// The names of the volumes at `sockets`, each with whether it is unfinished.
+fn names_of(target: &Target, sockets: &[PathBuf]) -> Result<Vec<(String, bool)>> {
     let volumes = target.volumes()?;
     let name_of = |socket: &PathBuf| {
         let socket = socket.canonicalize().ok()?;
@@ -77,7 +78,7 @@ fn names_of(target: &Target, sockets: &[PathBuf]) -> Result<Vec<String>> {
         let volume = volumes
             .iter()
             .find(|volume| volume.socket.as_ref().is_some_and(is_there))?;
-        Some(volume.name.clone())
+        Some((volume.name.clone(), volume.unfinished))
     };
     sockets
         .iter()
@@ -110,10 +111,12 @@ impl Volumes {
         let (target, wanted) = (node.target(), sockets.clone());
         let known =
             in_time(move || target.and_then(|target| Ok((target.clone(), names_of(&target, &wanted)?))));
-        Ok(Volumes {
-            sockets,
-            known: known.ok(),
-        })
+        let mut names = known.iter().flat_map(|(_, names)| names);
+        if let Some((name, _)) = names.find(|(_, is_unfinished)| *is_unfinished) {
+            bail!("volume {name} is {}", why_unfinished(name));
+        }
+        let known = (known.ok()).map(|(target, names)| (target, names.into_iter().map(|(name, _)| name).collect()));
+        Ok(Volumes { sockets, known })
     }
 
     fn read(&self) -> Result<Readings> {

@@ -63,8 +63,6 @@ pub(crate) enum VolumeCommand {
         node: NodeArgs,
     },
     /// Rename a volume that no guest uses. Its VM, snapshots, clones, schedules and backups follow.
-    ///
-    /// A guest sees the name as the serial number of its disk, as in /dev/disk/by-id.
     Rename {
         /// Its name.
         name: String,
@@ -280,7 +278,7 @@ pub(crate) fn run(command: VolumeCommand, out: Out) -> Result<ExitCode> {
         }
         VolumeCommand::Rename { name, to, node } => {
             node.target()?.rename_volume(&name, &to)?;
-            let text = format!("{to}: renamed. A guest sees this name as the serial number of its disk");
+            let text = format!("{to}: renamed");
             out.done(&text, &json!({ "volume": to, "was": name }))?;
         }
         VolumeCommand::Clone { clones, node } => {

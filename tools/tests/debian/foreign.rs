@@ -253,7 +253,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
     cluster.run(1, &words("vm kill safe"));
     cluster.restart(3);
     cluster.wait_whole(1);
-    cluster.run(1, &words("vm clone safe twin"));
+    cluster.run(1, &words("vm clone safe twin --copy-tpm"));
     cluster.run_after(1, &words("snapshot restore safe one"), "in use");
     // The third node still has a later state of its own.
     for (name, value) in [("safe", "sealed-1"), ("twin", "sealed-4")] {

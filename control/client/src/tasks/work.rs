@@ -179,9 +179,9 @@ pub struct VmCloning {
     pub clones: Vec<String>,
     /// The snapshot to clone. Without it, the present state.
     pub snapshot: Option<String>,
-    /// Give each a blank TPM in place of a copy.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub new_tpm: bool,
+    /// Whether each gets a blank TPM or a copy. A VM with a TPM is not cloned without this choice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_tpm: Option<bool>,
     /// Their static addresses. The first clone gets these, and each further one the next. Without any they use DHCP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Addressing>,

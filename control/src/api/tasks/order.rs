@@ -160,7 +160,7 @@ pub(super) fn new(
     if matches!(
         &work,
         Work::ImportVm(_) | Work::EachVm(_) | Work::Restore(Restoring { replace: true, .. })
-    ) || matches!(&work, Work::CloneVm(new) if new.new_tpm)
+    ) || matches!(&work, Work::CloneVm(new) if new.new_tpm == Some(true))
     {
         check_format(state, FORMAT_WITH_GUESTS)?;
     }

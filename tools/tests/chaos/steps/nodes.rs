@@ -82,7 +82,7 @@ pub(super) fn freeze(w: &mut World) -> Outcome {
 
 pub(super) fn maintenance(w: &mut World) -> Outcome {
     let node = any_server(w);
-    w.site.require(&format!("node maintenance {node} --wait"));
+    w.site.require(&format!("node maintenance {node} --wait --force"));
     w.heal();
     w.site.signal(&node, Signal::TERM);
     meanwhile(w);

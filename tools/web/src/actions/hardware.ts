@@ -33,12 +33,21 @@ export function nodeActions(node: Host) {
       hint: 'VMs that cannot be live-migrated then stay here.',
     },
   ];
+  const force: Field = {
+    key: 'force',
+    label: 'Even if the cluster needs this node',
+    type: 'check',
+    more: true,
+    hint: 'While it is off, the majority or the only copy of some data may then be missing.',
+  };
   const isVacated = () => vms.value.every((vm) => vm.node !== name || vm.state === 'stopped');
   const vacate = (verb: string, on: boolean) => (v: Values) =>
-    call<'Drain'>(['node', verb, name, !on && '--off', !!v.live && '--live-only'], 'POST', `${path}/${verb}`, {
-      on,
-      live_only: !!v.live,
-    });
+    call<'Maintenance'>(
+      ['node', verb, name, !on && '--off', !!v.live && '--live-only', !!v.force && '--force'],
+      'POST',
+      `${path}/${verb}`,
+      { on, live_only: !!v.live, force: !!v.force || undefined },
+    );
   return guarded(same('node', [name]), {
     maintain: {
       label: 'Begin maintenance',
@@ -47,7 +56,7 @@ export function nodeActions(node: Host) {
       applies: !node.maintenance && node.alive,
       text: 'Its VMs migrate to other nodes, and its data stays. It can then be rebooted.',
       isDone: isVacated,
-      fields,
+      fields: [...fields, force],
       plan: vacate('maintenance', true),
     },
     endMaintenance: {

@@ -98,10 +98,13 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
     { key: 'start', label: 'Start it', type: 'check', when: () => kind === 'vm' },
     {
       key: 'tpm',
-      label: 'Give it a blank TPM',
-      type: 'check',
-      more: true,
-      hint: 'If the VM has one. Disks that the old TPM unlocks then need their recovery keys.',
+      label: 'TPM',
+      choices: [
+        ['', 'The VM has none'],
+        ['new', 'A blank one'],
+        ['copy', 'A copy, with the same keys'],
+      ],
+      hint: 'With a blank one, disks that the old TPM unlocks need their recovery keys.',
       when: () => kind === 'vm',
     },
   ],
@@ -116,7 +119,7 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
       flag('snapshot', snapshot),
       addressesOf(v).flags,
       !!v.start && '--start',
-      !!v.tpm && '--new-tpm',
+      !!v.tpm && `--${v.tpm}-tpm`,
     ];
     return kind === 'vm'
       ? job(command, {
@@ -125,7 +128,7 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
             clones: names,
             snapshot,
             start: !!v.start,
-            new_tpm: !!v.tpm || undefined,
+            new_tpm: v.tpm ? v.tpm === 'new' : undefined,
             addresses: addressesOf(v).body,
           },
         })

@@ -25,7 +25,7 @@ export const capOf = ({ limit }: Vm) =>
 const power = (name: string, verb: string) => call(['vm', verb, name], 'POST', url`/v1/vms/${name}/${verb}`);
 const start = (name: string, node?: string) =>
   call<'OnNode'>(['vm', 'start', name, flag('on', node)], 'POST', url`/v1/vms/${name}/start`, { node });
-const SHUTDOWN = 'The guest is asked to shut down, and is powered off if it has not done so after a minute.';
+const SHUTDOWN = 'The guest is asked to shut down, and may take as long as it needs.';
 const role = 'operator';
 
 export function vmActions(vm: Vm) {

@@ -160,7 +160,7 @@ export function volumeActions(volume: Volume) {
       label: 'Rename',
       title: `Rename ${name}`,
       role,
-      text: `${volume.vm ? `VM ${volume.vm} has to be shut down. ` : ''}Its snapshots, clones, schedules and backups follow. A guest sees the name as the serial number of its disk.`,
+      text: `${volume.vm ? `VM ${volume.vm} has to be shut down. ` : ''}Its snapshots, clones, schedules and backups follow.`,
       fields: [{ ...NAME, value: name }],
       next: (v) => url`#/volumes/${v.name}`,
       plan: (v) => call<'Renaming'>(['volume', 'rename', name, v.name], 'POST', `${path}/rename`, { to: v.name }),

@@ -34,13 +34,3 @@ export async function logIn(body: Api['Login'] | Api['Acceptance']) {
   setSession((await request<Api['Session']>('POST', path, body, { anonymous: !token.peek() })).token);
   farewell.value = '';
 }
-
-export async function logOut() {
-  try {
-    await request('DELETE', '/v1/session', undefined, { seconds: 15 });
-  } catch {
-    farewell.value =
-      'This browser has forgotten the session, but the cluster could not revoke it. It expires within 12 hours.';
-  }
-  setSession('');
-}
