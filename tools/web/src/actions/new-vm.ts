@@ -9,8 +9,8 @@ import { type Action, type Choice, type Field, type Files, flag, isVm, job, size
 import {
   addressesOf,
   addressFields,
-  isBridged,
   FORCE,
+  isBridged,
   layoutFields,
   layoutOf,
   NAME,

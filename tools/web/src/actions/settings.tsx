@@ -181,7 +181,13 @@ export const FULL_DISKS = {
   on: 'Scheduled and expiring snapshots are deleted early',
 };
 
-export function settingActions(present: { delay?: number; timeout?: number; balance?: string; code?: string; storage?: Api['StorageSettings'] }) {
+export function settingActions(present: {
+  delay?: number;
+  timeout?: number;
+  balance?: string;
+  code?: string;
+  storage?: Api['StorageSettings'];
+}) {
   const setting = (what: string, field: Omit<Field, 'key'>, step: (value: string) => Step): Action => ({
     label: 'Change',
     title: `Change ${what}`,

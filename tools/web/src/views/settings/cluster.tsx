@@ -169,7 +169,10 @@ export function ClusterSettings() {
             <Item title="Copies of new volumes" text={count(storage.new_copies, 'copy', 'copies')}>
               <ActionButton action={actions.copies} />
             </Item>
-            <Item title="Snapshots on full disks" text={FULL_DISKS[storage.settings.delete_snapshots_early ? 'on' : 'off']}>
+            <Item
+              title="Snapshots on full disks"
+              text={FULL_DISKS[storage.settings.delete_snapshots_early ? 'on' : 'off']}
+            >
               <ActionButton action={actions.early} />
             </Item>
           </>
