@@ -3,7 +3,7 @@
 use toml::de::{DeTable, DeValue};
 
 /// The only keys of a specification whose values are lists.
-const LISTS: [&str; 14] = [
+const LISTS: [&str; 16] = [
     "tags",
     "boot.order",
     "nodes",
@@ -17,6 +17,8 @@ const LISTS: [&str; 14] = [
     "networks.gateway",
     "networks.dns",
     "cloud_init.ssh_keys",
+    "cloud_init.revoked.keys",
+    "cloud_init.revoked.users",
     "machine.slots",
 ];
 

@@ -165,7 +165,7 @@ fn a_volume_is_read_only_while_its_vm_asks_for_that() {
     }
     let (mut cluster, _) = one_node();
     let serial = cluster.str("web.serial");
-    edit(&cluster, "s/live web/work web/");
+    edit(&cluster, "s/live web/work web/; 1i stay_off = false");
     cluster.run(1, &["vm", "start", "web"]);
     let writes_more = || {
         let rounds = || std::fs::read_to_string(&serial).unwrap().lines().count();

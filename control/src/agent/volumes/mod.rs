@@ -431,14 +431,8 @@ impl Volumes {
         {
             // The next listing of the VMs tries again, and reports a failure.
             host.renew_sockets(&vm, &name).ok();
-        } else if context.is_alone()
-            && let Err(error) = unibody_vmm_adapter::renew_socket(&served.socket)
-        {
-            tracing::error!(
-                volume = name,
-                "the VM of volume {name} can not reach it: {}",
-                chain(&error)
-            );
+        } else if context.is_alone() {
+            sockets::renew_link(&name, &served);
         }
         attachment.export.is_some()
     }

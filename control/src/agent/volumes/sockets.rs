@@ -2,12 +2,21 @@
 
 use std::path::PathBuf;
 
+use unibody_client::text::chain;
 use unibody_state::{Refused, Volume};
 
 use super::{Context, DetachAction, NodeError, Served, Volumes};
 
 /// Queues offered to a guest in a cluster.
 const QUEUES: u16 = 4;
+
+/// Lets the VM that has a volume of a node by itself reach the volume's new socket.
+pub(super) fn renew_link(name: &str, served: &Served) {
+    if let Err(error) = unibody_vmm_adapter::renew_socket(&served.socket) {
+        let cause = chain(&error);
+        tracing::error!(volume = name, "the VM of volume {name} can not reach it: {cause}");
+    }
+}
 
 impl Volumes {
     /// How a volume is to be served, if at all.
@@ -35,6 +44,7 @@ impl Volumes {
         }
         attachment.access.is_read_only = record.read_only || served.read_only;
         attachment.serve(record, &served, &self.sessions)?;
+        renew_link(name, &served);
         self.chosen.insert(name.to_owned(), served);
         Ok(())
     }
