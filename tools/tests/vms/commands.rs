@@ -116,8 +116,8 @@ fn reboot_and_stop_say_whether_they_killed() {
     cluster.run(1, &["vm", "start", "web"]);
     cluster.guest_says("web");
     let vmm = cluster.vmm(1, "web");
-    cluster.refuses(1, &words("vm reboot web --wait 1"), "has not shut down");
-    cluster.refuses(1, &words("vm stop web --wait 1"), "vm kill web");
+    cluster.refuses(1, &words("vm reboot web --patience 1"), "has not shut down");
+    cluster.refuses(1, &words("vm stop web --patience 1"), "vm kill web");
     assert_eq!(cluster.vmm(1, "web"), vmm, "only --timeout kills");
     let said = cluster.run(1, &["vm", "stop", "web", "--timeout", "1"]);
     assert!(said.contains("killed"), "{said}");
@@ -165,7 +165,7 @@ fn a_volume_is_read_only_while_its_vm_asks_for_that() {
     }
     let (mut cluster, _) = one_node();
     let serial = cluster.str("web.serial");
-    edit(&cluster, "s/live web/work web/; 1i stay_off = false");
+    edit(&cluster, "s/live web/work web/; s/^stay_off.*/stay_off = false/");
     cluster.run(1, &["vm", "start", "web"]);
     let writes_more = || {
         let rounds = || std::fs::read_to_string(&serial).unwrap().lines().count();

@@ -137,7 +137,7 @@ fn other_commands_are_answered_while_a_removal_waits_for_the_guest() {
             json!({ "running": true, "status": "running" })
         }
         "qom-list" if held => json!([{ "name": "vol-v", "type": "child<device>" }]),
-        "qom-list" => json!([]),
+        "qom-list" | "query-chardev" => json!([]),
         other => {
             held |= other == "device_del";
             json!({})

@@ -13,7 +13,6 @@ use unibody_client::text::{read_bytes, whole_path};
 use super::content::read_at;
 use super::encoding::decode;
 use super::encryption::descriptor_of;
-use super::input::{is_pipe, plain_name};
 use super::xml::{self, all, value};
 use crate::caller::Caller;
 
@@ -22,16 +21,14 @@ const QEMU_WRITES: u64 = 101;
 /// An image names its parent within so many bytes.
 const HEAD: usize = 64 << 10;
 
-/// Checks a file by its locks and by the files beside it. One that cannot be opened is left to its reader.
-pub(super) fn check(name: &str, caller: &Caller) -> Result<()> {
-    if is_pipe(name) {
-        return Ok(());
-    }
+/// Checks a file by its locks and by the files beside it. `plain` is its name once it is unpacked. One that cannot be opened is
+/// left to its reader.
+pub(super) fn check(name: &str, plain: &str, caller: &Caller) -> Result<()> {
     let path = whole_path(name.as_ref())?;
     let entries = path.parent().and_then(|dir| dir.read_dir().ok());
     let mut beside = Vec::from_iter(entries.into_iter().flatten().flatten().map(|entry| entry.path()));
     beside.sort();
-    let own = plain_name(&file_name(&path), false).0;
+    let own = file_name(plain.as_ref());
     let own = descriptor_of(&own).unwrap_or(own);
     if let Some(sign) = sign_of_use(&path).or_else(|| vmware_lock(&own, &beside)) {
         caller.doubt(
@@ -190,8 +187,13 @@ mod tests {
         std::fs::write(dir.path().join(own), "data").unwrap();
         std::fs::write(dir.path().join(other), content).unwrap();
         let name = dir.path().join(own).display().to_string();
-        check(&name, &Caller::default().forcing(true)).unwrap();
-        check(&name, &Caller::default()).is_err()
+        check(
+            &name,
+            name.trim_end_matches(".gz"),
+            &Caller::default().forcing(true),
+        )
+        .unwrap();
+        check(&name, name.trim_end_matches(".gz"), &Caller::default()).is_err()
     }
 
     #[test]

@@ -264,8 +264,9 @@ pub(super) fn open(
         Origin::Image(name) => bail!("an image is not imported again: use `unibody volume clone {name}`"),
     };
     if quarantine.is_none() && !is_url(name) {
-        encryption::check_beside(&plain_name(name, false).0)?;
-        current::check(name, caller)?;
+        let plain = plain_name(name, false).0;
+        encryption::check_beside(&plain)?;
+        current::check(name, &plain, caller)?;
         // What is read from a pipe would be lost to the import.
         ensure!(is_whole || !is_pipe(name), Unread);
     }

@@ -37,8 +37,9 @@ pub(crate) fn open_outgoing(
     }
     let size = file.size()?;
     ensure!(size > 0, "{path} is empty");
-    encryption::check_beside(&input::plain_name(path, false).0)?;
-    current::check(path, caller)?;
+    let plain = input::plain_name(path, false).0;
+    encryption::check_beside(&plain)?;
+    current::check(path, &plain, caller)?;
     if let (plain, None) = input::plain_name(&name, false) {
         let head = input::head_of(&file, 0)?;
         // The task gives the warnings.

@@ -246,8 +246,9 @@ fn damaged(name: &str, why: anyhow::Error, caller: &Caller) -> anyhow::Error {
 pub(super) fn description(file: &dyn Bytes, name: &str, caller: &Caller) -> Result<Vec<u8>> {
     let read = || {
         let contents = contents(file)?;
+        // The opening of each disk refuses or warns of what is doubtful.
         let names = Vec::from_iter(
-            disks(&contents, &Caller::default())?
+            disks(&contents, &Caller::default().forcing(true))?
                 .into_iter()
                 .map(|disk| disk.name),
         );
@@ -399,16 +400,25 @@ mod tests {
     }
 
     #[test]
-    fn a_description_that_cannot_be_read_gives_a_warning() {
+    fn a_description_that_cannot_be_read_needs_force() {
         let warnings = |files: &[(&str, &str)]| {
             let (sender, events) = std::sync::mpsc::channel();
             let caller = Caller::new(Default::default(), move |event| sender.send(event).unwrap());
-            disk(&archive(files), "a.ova", Some("1"), Reading::default(), &caller).unwrap();
+            disk(
+                &archive(files),
+                "a.ova",
+                Some("1"),
+                Reading::default(),
+                &caller.forcing(true),
+            )
+            .unwrap();
             format!("{:?}", Vec::from_iter(events.try_iter()))
         };
-        let said = warnings(&[("a.ovf", "<Envelope"), ("a.vmdk", "a")]);
+        let files = [("a.ovf", "<Envelope"), ("a.vmdk", "a")];
+        assert!(found(&archive(&files), None).contains("--force"));
+        let said = warnings(&files);
         assert!(
-            said.contains("by their file names") && said.contains("not valid XML"),
+            said.contains("would go unnoticed") && said.contains("not valid XML"),
             "{said}"
         );
         assert_eq!(warnings(&[("a.vmdk", "a")]), "[]");

@@ -73,7 +73,7 @@ impl Import {
         let dir = Path::new(first).parent().context("a file is in a directory")?;
         let whole = split_chunk(last_part(first)).0;
         encryption::check_beside(&dir.join(unpacked(whole)).to_string_lossy())?;
-        current::check(first, caller)?;
+        current::check(first, unpacked(whole), caller)?;
         let head = input::head_of(&File::from(input::open_named(first)?), 0)?;
         let format = match Format::of_input(unpacked(whole)).or(reading.described) {
             Some(format) => format,

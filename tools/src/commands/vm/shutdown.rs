@@ -23,14 +23,14 @@ pub(crate) struct GuestTimeout {
     timeout: Option<u64>,
     /// Fail if its guest has not shut down after this time. The guest may still do so later [default: 5m].
     #[arg(long, value_parser = seconds_in(0..=SECONDS_MAX), value_name = "TIME", conflicts_with = "timeout")]
-    wait: Option<u64>,
+    patience: Option<u64>,
 }
 
 impl GuestTimeout {
     pub(super) fn how(&self) -> VmReboot {
         VmReboot {
             seconds: self.timeout,
-            wait: self.wait,
+            wait: self.patience,
         }
     }
 

@@ -52,7 +52,7 @@ impl Dir {
             let job = ImportVm {
                 is_dry_run,
                 disks: BTreeMap::from_iter(given.map(|file| ("scsi0".into(), self.path(file)))),
-                ..ImportVm::default()
+                ..mapping_all()
             };
             let archive = parser(from)
                 .is_none()

@@ -18,10 +18,15 @@ fn text(file: &str) -> String {
     .unwrap()
 }
 
-fn read(file: &str, bytes: &[u8]) -> Result<(Description, VmSpec, ImportPlan)> {
+/// An import that connects all cards.
+fn mapping_all() -> ImportVm {
     let mut import = ImportVm::default();
     import.choices.networks.insert("*".into(), "default".into());
-    import.plan(parser(file).unwrap(), bytes, file, &ClusterStatus::default())
+    import
+}
+
+fn read(file: &str, bytes: &[u8]) -> Result<(Description, VmSpec, ImportPlan)> {
+    mapping_all().plan(parser(file).unwrap(), bytes, file, &ClusterStatus::default())
 }
 
 fn facts(file: &str) -> [String; 4] {

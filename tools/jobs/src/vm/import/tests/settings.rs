@@ -15,7 +15,7 @@ fn changed(file: &str, changes: &[(&str, &str)]) -> (VmSpec, ImportPlan) {
         format: FORMAT_WITH_VMMS,
         ..ClusterStatus::default()
     };
-    let (_, spec, plan) = ImportVm::default()
+    let (_, spec, plan) = mapping_all()
         .plan(parser(file).unwrap(), text.as_bytes(), file, &status)
         .unwrap();
     (spec, plan)
