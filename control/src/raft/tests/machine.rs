@@ -18,6 +18,7 @@ mod format_24;
 mod format_25;
 mod format_26;
 mod format_27;
+mod format_28;
 mod format_9;
 
 use openraft::{EntryPayload, Membership};
