@@ -136,8 +136,7 @@ pub(super) async fn fail_over(
     Ok(Json(FailOver { vms }))
 }
 
-/// Removes a node that has no data and no VMs, together with its disks. It can join again only as a new node.
-#[utoipa::path(delete, path = "/v1/nodes/{node}", params(("node" = String, Path)), responses((status = 204)))]
+/// Takes a node and its disks out of the state. See [`super::removal`].
 pub(super) async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Done {
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;

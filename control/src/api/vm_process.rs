@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde_json::Value;
 use unibody_client::api::{Cause, Swap, VmDetail, VmReboot, VolumeOff};
-use unibody_client::definition::{known_features, listed_vmm};
+use unibody_client::definition::listed_vmm;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
@@ -18,7 +18,7 @@ use unibody_state::{
     Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Refused,
     Role, VmCommand, VmSpec,
 };
-use unibody_vmm_adapter::{Feature, VmmError};
+use unibody_vmm_adapter::VmmError;
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::vms::{
@@ -60,27 +60,6 @@ async fn act(api: &Api, name: &str, act: VmAct) -> Done {
     let done = api.ask(&view.state, node, request(name, act)).await;
     done.map_err(conflict)?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Refuses to ask a guest to shut down whose VMM has no power button. Only a defined VMM can lack one.
-pub(super) async fn check_button(api: &Api, name: &str) -> Result<(), Failure> {
-    let (view, _) = api.view().await;
-    if api
-        .host
-        .defined_vmm(&view.state.vm(name)?.spec.definition)
-        .is_none()
-    {
-        return Ok(());
-    }
-    // The VM of a silent node can still be told to stop.
-    let process = process(api, name).await.unwrap_or_default();
-    match process["vmm"].as_str().and_then(|vmm| vmm.parse().ok()) {
-        Some(kind) if !known_features(&process["features"]).contains(&Feature::Shutdown) => {
-            let name = name.to_owned();
-            Err(conflict(VmmError::NoButton { name, kind }.to_string()))
-        }
-        _ => Ok(()),
-    }
 }
 
 fn check_reboot(how: VmReboot) -> Result<VmReboot, Failure> {

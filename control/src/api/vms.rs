@@ -4,9 +4,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use unibody_client::api::{OnNode, VmDefinition, VmStop};
-use unibody_client::definition::listed_vmm;
+use unibody_client::definition::{known_features, listed_vmm};
 use unibody_client::local_request::LocalRequest;
-use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmChange, VmNeeds};
+use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmAct, VmChange, VmNeeds};
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
 use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{
@@ -14,6 +14,7 @@ use unibody_state::{
     FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
     SnapshotCommand, State as Control, Vm, VmCommand, VmLimit, VmOptions, VmSpec,
 };
+use unibody_vmm_adapter::{Feature, VmmError};
 
 use super::extract::{JsonBody, Making, OptionalBody, Path};
 use super::{Api, Done, Reply};
@@ -401,11 +402,33 @@ pub(super) async fn stop_vm(
         .map(check_seconds)
         .transpose()?;
     if seconds.is_none() {
-        super::vm_process::check_button(&api, &name).await?;
+        check_button(&api, &name).await?;
     }
     // The nodes of older formats kill a guest after a minute, unless it has more time.
     let is_old = api.view().await.0.state.format < unibody_state::FORMAT_WITH_SAFE_DEFAULTS;
     stop(&api, name, seconds.or(is_old.then_some(SECONDS_MAX))).await
+}
+
+/// Refuses to ask a guest to shut down whose VMM has no power button. Only a defined VMM can lack one.
+pub(super) async fn check_button(api: &Api, name: &str) -> Result<(), Failure> {
+    let (view, _) = api.view().await;
+    let vm = view.state.vm(name)?;
+    let (Some(node), Some(_)) = (vm.node, api.host.defined_vmm(&vm.spec.definition)) else {
+        return Ok(());
+    };
+    let name = name.to_owned();
+    let status = LocalRequest::Vm {
+        name: name.clone(),
+        act: VmAct::Status,
+    };
+    // The VM of a silent node can still be told to stop.
+    let process = api.ask(&view.state, node, status).await.unwrap_or_default();
+    match process["vmm"].as_str().and_then(|vmm| vmm.parse().ok()) {
+        Some(kind) if !known_features(&process["features"]).contains(&Feature::Shutdown) => {
+            Err(conflict(VmmError::NoButton { name, kind }.to_string()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Records in the control state that a VM is to stop, and how long its guest has to shut down.

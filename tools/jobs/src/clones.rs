@@ -260,6 +260,13 @@ fn clone_of(
     status: &ClusterStatus,
 ) -> Result<VmSpec> {
     let mut spec = renamed(original, name, Purpose::Clone, status.format)?;
+    let is_bound = |nic: &NetworkSpec| !nic.addresses.is_empty();
+    if original.networks.iter().any(is_bound) && *wanted == Addressing::default() {
+        bail!(
+            "VM {} may send only from its `addresses`, and a clone without any could use all: give it one with --ip",
+            original.name
+        );
+    }
     if *wanted != Addressing::default() {
         let had = original.networks.iter().filter(|nic| nic.network.is_some());
         spec.networks

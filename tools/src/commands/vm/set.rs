@@ -44,6 +44,9 @@ pub(super) struct SetArgs {
     windows: Option<bool>,
     #[command(flatten, next_help_heading = None)]
     settings: Settings,
+    /// Take user data that is no valid YAML.
+    #[arg(long)]
+    force: bool,
 }
 
 /// What cloud-init applies only at a first boot.
@@ -147,7 +150,7 @@ fn store(client: &Client, status: &ClusterStatus, new: &VmSpec, definition: &VmD
 pub(super) fn run(client: &Client, args: &SetArgs, out: Out) -> Result<()> {
     let (name, target) = (&args.name, Target::from(client));
     let ((old, stored), status) = (fetch(client, name)?, client.status()?);
-    let new = args.spec(&old, &status, &out.caller())?;
+    let new = args.spec(&old, &status, &out.caller().forcing(args.force))?;
     let (mut changed, definition) = (new != old, new.to_toml()?);
     let mut lines = vec![format!(
         "{name}: cpus {}, memory {}",

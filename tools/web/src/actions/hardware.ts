@@ -119,9 +119,17 @@ export function nodeActions(node: Host) {
       title: `Remove ${name}`,
       role,
       confirm: name,
-      text: 'It must have no data and no VMs: drain it first. It can join again only as a new node. It knows the cluster’s secret until you run `unibody cluster rotate` on another node.',
+      text: 'It must have no data and no VMs: drain it first. It can join again only as a new node. It erases its secrets, and ends.',
+      fields: [
+        {
+          key: 'force',
+          label: 'Even if it does not answer',
+          type: 'check',
+          hint: 'Its system disk then gives full access until you run `unibody cluster rotate`.',
+        },
+      ],
       next: () => '#/nodes',
-      plan: () => call(['node', 'remove', name], 'DELETE', path),
+      plan: (v) => call(['node', 'remove', name, !!v.force && '--force'], 'DELETE', v.force ? `${path}?force=true` : path),
     },
   });
 }
@@ -310,6 +318,17 @@ export const newNetworkAction = (): Action => ({
     ),
 });
 
+const right = (key: string, label: string): Field => ({
+  key,
+  label,
+  choices: [
+    ['', 'Unchanged'],
+    ['on', 'Yes'],
+    ['off', 'No'],
+  ],
+});
+const isOn = (choice: string) => (choice ? choice === 'on' : undefined);
+
 export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
   guarded(same('network', [name]), {
     edit: {
@@ -341,6 +360,24 @@ export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
           'POST',
           url`/v1/networks/${name}/edit`,
           { strict: !strict },
+        ),
+    },
+    rights: {
+      label: 'Set rights',
+      title: `Set what the network ${name} may do`,
+      role,
+      applies: kind === 'nat',
+      fields: [
+        right('storage', 'Guests reach the storage network'),
+        right('plain_tunnel', 'The tunnel between nodes may be unencrypted'),
+      ],
+      problem: (v) => (v.storage || v.plain_tunnel ? undefined : 'Choose what to change.'),
+      plan: (v) =>
+        call<'NetworkRights'>(
+          ['network', 'set', name, flag('storage', v.storage), flag('plain-tunnel', v.plain_tunnel)],
+          'POST',
+          url`/v1/networks/${name}/rights`,
+          { storage: isOn(v.storage), plain_tunnel: isOn(v.plain_tunnel) },
         ),
     },
     remove: {

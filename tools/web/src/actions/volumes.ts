@@ -6,7 +6,7 @@ import type { Api, Subject, Volume } from '../types';
 import { type Action, type Choice, call, flag, job, table, UNSEEN } from './action';
 import { guarded, same, stillListed } from './guards';
 import { cloneAction } from './history';
-import { layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
+import { FORCE, layoutFields, layoutOf, NAME, sourceFields, sourceOf } from './parts';
 
 const role = 'operator';
 const FROM: Choice[] = [
@@ -24,6 +24,7 @@ export const storageActions = () =>
         NAME,
         { key: 'from', label: 'Content', type: 'cards', choices: [['empty', 'Empty'], ...FROM] },
         ...sourceFields(),
+        FORCE,
         {
           key: 'size',
           label: 'Size',
@@ -41,8 +42,8 @@ export const storageActions = () =>
           return call<'NewVolume'>(command, 'POST', '/v1/volumes', { name: v.name, size: parseSize(v.size), ...body });
         const { source, picked, format, word } = sourceOf(v, files);
         return job(
-          [command, '--from', word, flag('format', format)],
-          { import: { name: v.name, from: source, format, ...body } },
+          [command, '--from', word, flag('format', format), !!v.force && '--force'],
+          { import: { name: v.name, from: source, format, force: v.force ? true : undefined, ...body } },
           [picked],
         );
       },
@@ -52,12 +53,12 @@ export const storageActions = () =>
       title: 'Create an image',
       role,
       text: 'A cloud image or an ISO from which VMs are made at once, without a copy.',
-      fields: [NAME, { key: 'from', label: 'Source', type: 'cards', choices: FROM }, ...sourceFields()],
+      fields: [NAME, { key: 'from', label: 'Source', type: 'cards', choices: FROM }, ...sourceFields(), FORCE],
       plan(v, files) {
         const { source, picked, format, word } = sourceOf(v, files);
         return job(
-          ['image', 'create', v.name || 'NAME', '--from', word, flag('format', format)],
-          { import: { name: v.name, from: source, format, image: true } },
+          ['image', 'create', v.name || 'NAME', '--from', word, flag('format', format), !!v.force && '--force'],
+          { import: { name: v.name, from: source, format, force: v.force ? true : undefined, image: true } },
           [picked],
         );
       },

@@ -88,12 +88,15 @@ export function Tokens() {
   const { data, error } = useGet<Api['TokenSummary'][]>('/v1/tokens');
   return (
     <Card flush title="Tokens" tools={<ActionButton primary action={accessActions().token} />}>
-      {data?.map(({ name, role, until }) => (
+      {data?.map(({ name, role, until, maker }) => (
         <Item
           key={name}
           icon="key"
           title={name}
-          text={until ? `${until < now() ? 'Expired' : 'Expires'} ${date(until)}` : 'Never expires'}
+          text={[
+            until ? `${until < now() ? 'Expired' : 'Expires'} ${date(until)}` : 'Never expires',
+            maker ? `. It ends with the user ${maker}` : '',
+          ].join('')}
         >
           <Badge state={role} />
           <ActionButton action={revokeAction({ name, role, until })} />
