@@ -280,11 +280,6 @@ impl Client {
         self.post(&path("nodes", node, "/fail-over"), &FailOver { vms })
     }
 
-    /// Removes a node from the cluster.
-    pub fn remove_node(&self, node: &str) -> Result<()> {
-        self.delete(&path("nodes", node, ""))
-    }
-
     /// Has a disk emptied, and then removed.
     pub fn remove_disk(&self, disk: &str) -> Result<()> {
         self.delete(&path("disks", disk, ""))

@@ -6,11 +6,11 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use unibody_client::api::{NewVolume, VmDefinition};
-use unibody_client::definition::{Definition, ends_protection};
+use unibody_client::definition::{Definition, ends_protection, known_features};
 use unibody_client::variables::VOLUME_BYTES;
 use unibody_client::vm_control::{NicLink, VmNeeds};
 use unibody_state::{DefinitionDigest, EventKind, Replaces, Role, State as Control};
-use unibody_vmm_adapter::VmSpec;
+use unibody_vmm_adapter::{Feature, VmSpec};
 
 use super::extract::{JsonAsSent, JsonBody, Making, Path};
 use super::vm_process::eject;
@@ -24,14 +24,14 @@ fn tag(definition: &str) -> String {
     format!("\"{:032x}\"", DefinitionDigest::of(definition).0)
 }
 
-/// Whether this node can run QEMU. No other VMM keeps UEFI variables, so without it a VM that has them would not start.
-async fn has_qemu(api: &Api) -> bool {
+/// Whether this node has a VMM that keeps UEFI variables. Without one, a VM that has a volume for them would not start.
+async fn keeps_variables(api: &Api) -> bool {
     let host = Arc::clone(&api.host);
     let vmms = tokio::task::spawn_blocking(move || host.vmms())
         .await
         .unwrap_or_default();
     let mut all = vmms.as_array().into_iter().flatten();
-    all.any(|one| one["vmm"] == "qemu" && one["error"].is_null())
+    all.any(|one| known_features(&one["features"]).contains(&Feature::Variables))
 }
 
 /// See [`Definition::complete`]. This also creates the volume for UEFI variables, if the definition lacks one.
@@ -49,7 +49,7 @@ async fn complete(
     let before = before.as_ref().map(|before| &before.spec);
     definition.complete(before, state.format);
     let has_had_volume = before.is_some_and(|before| before.boot.variables.is_some());
-    let is_possible = definition.spec.boot.uefi && (has_had_volume || has_qemu(api).await);
+    let is_possible = definition.spec.boot.uefi && (has_had_volume || keeps_variables(api).await);
     let variables = is_possible.then(|| definition.name_variables(before)).flatten();
     definition
         .spec

@@ -23,6 +23,14 @@ pub const LEASE: Duration = Duration::from_secs(6);
 /// How much longer than [`LEASE`] the leader waits before it considers a lease as over.
 pub const LEASE_MARGIN: Duration = Duration::from_secs(1);
 
+/// Why the leader has answered, and this node still has no lease.
+#[derive(Clone, Debug)]
+pub(super) struct Unleased {
+    pub(super) since: Instant,
+    /// The leader's refusal. Without one, this node lags.
+    pub(super) refusal: Option<String>,
+}
+
 /// A lease that this node holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {

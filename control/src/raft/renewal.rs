@@ -9,7 +9,7 @@ use unibody_dataplane::boot_time::BootTime;
 
 use super::core::Core;
 use super::error::ProposeError;
-use super::lease::{LEASE, Lease};
+use super::lease::{LEASE, Lease, Unleased};
 use super::net::{Call, Reply};
 
 const LAGS: &str = "it receives or stores the changes of the control state too slowly: look at its system disk, its load and its link to the leader";
@@ -17,14 +17,6 @@ const LAGS: &str = "it receives or stores the changes of the control state too s
 const LAG_MAX: Duration = Duration::from_secs(4);
 /// The status names a node that has been refused for so long.
 const SHOWN_AFTER: Duration = LEASE;
-
-/// Why the leader has answered, and this node still has no lease.
-#[derive(Clone, Debug)]
-pub(super) struct Unleased {
-    since: Instant,
-    /// The leader's refusal. Without one, this node lags.
-    refusal: Option<String>,
-}
 
 impl Core {
     pub(super) async fn renew_lease(&self) -> Result<Lease, ProposeError> {

@@ -115,7 +115,8 @@ impl Volumes {
         if let Some((name, _)) = names.find(|(_, is_unfinished)| *is_unfinished) {
             bail!("volume {name} is {}", why_unfinished(name));
         }
-        let known = (known.ok()).map(|(target, names)| (target, names.into_iter().map(|(name, _)| name).collect()));
+        let known =
+            (known.ok()).map(|(target, names)| (target, names.into_iter().map(|(name, _)| name).collect()));
         Ok(Volumes { sockets, known })
     }
 

@@ -34,7 +34,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, group = "setting")]
         code: Option<Code>,
         /// The copies of new volumes without --code and --copies. auto is 3 if their class has 12 disks in four failure domains, and otherwise 2.
-        #[arg(long, value_parser = ["auto", "1", "2", "3"], group = "setting")]
+        #[arg(long, value_parser = ["auto", "1", "2", "3"], value_name = "N", group = "setting")]
         copies: Option<String>,
         /// Whether scheduled and expiring snapshots are deleted before their time when a disk is 90 % full. Otherwise overwrites wait.
         #[arg(long, value_parser = ["on", "off"], group = "setting")]

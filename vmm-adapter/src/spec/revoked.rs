@@ -164,8 +164,12 @@ mod tests {
 
     #[test]
     fn a_key_that_is_replaced_without_a_new_instance_id_gets_one() {
-        let mut first = after(&CloudInit::default(), "vm", &["ann"]);
-        first.user_data = Some("mkfs".into());
+        let first = CloudInit {
+            instance: "i".into(),
+            ssh_keys: vec![key("ann")],
+            user_data: Some("mkfs".into()),
+            ..CloudInit::default()
+        };
         let file = CloudInit {
             ssh_keys: vec![key("ben")],
             ..first.clone()

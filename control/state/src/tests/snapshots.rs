@@ -68,7 +68,10 @@ fn each_restore_keeps_what_it_replaces() {
     });
     let names = ["before-restore-1", "before-restore-2", BEFORE_RESTORE];
     assert_eq!(names.map(|name| fixture.version("v", name)), replaced);
-    let nested = (0..=GAPS_MAX).try_for_each(|_| fixture.restore("v", BEFORE_RESTORE, true));
+    let nested = (0..=GAPS_MAX).try_for_each(|n| {
+        fixture.take("v", &format!("s{n}")).unwrap();
+        fixture.restore("v", &format!("s{n}"), true)
+    });
     assert!(nested.unwrap_err().to_string().contains("--discard"));
     fixture.state.check().unwrap();
 }

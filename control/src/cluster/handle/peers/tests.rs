@@ -119,7 +119,7 @@ fn nodes_and_clients_pass_codes_on_and_know_whether_a_request_was_sent() {
     ] {
         assert_eq!(at(&[&address]).send::<u32>(&change()).unwrap_err().code, code);
         let error = unibody_client::Client::new(&address, "token")
-            .remove_node("n")
+            .retire_node("n", false)
             .unwrap_err();
         assert_eq!(ErrorCode::of(&error), code);
     }
