@@ -3,20 +3,26 @@
 //! With autogroups Linux shares the CPU between sessions, and each VMM has its own. Nodes in the session of the test runner
 //! would together get no more than one spinning guest.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::sync::{LazyLock, mpsc};
 
 use rustix::process::{Signal, set_parent_process_death_signal, setsid};
+use rustix::thread::move_into_link_name_space;
 
-type Request = (Command, mpsc::Sender<(Command, io::Result<Child>)>);
+/// A command, the network namespace of the thread that asks, and the way back.
+type Request = (Command, File, mpsc::Sender<(Command, io::Result<Child>)>);
 
 /// The signal for a parent's death comes when the spawning thread ends. This one lasts as long as the test.
 static PARENT: LazyLock<mpsc::Sender<Request>> = LazyLock::new(|| {
     let (sender, requests) = mpsc::channel::<Request>();
     std::thread::spawn(move || {
-        for (mut command, answer) in requests {
+        for (mut command, network, answer) in requests {
+            // This fails without root, and then all threads have the same.
+            move_into_link_name_space(network.as_fd(), None).ok();
             let child = command.spawn();
             answer.send((command, child)).ok();
         }
@@ -33,9 +39,10 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
         || Ok(set_parent_process_death_signal(Some(Signal::KILL)).and_then(|()| setsid().map(drop))?);
     // SAFETY: between fork and exec the closure makes two system calls, and neither allocates nor takes a lock.
     unsafe { command.pre_exec(detach) };
+    let network = File::open("/proc/thread-self/ns/net")?;
     let (answer, answered) = mpsc::channel();
     PARENT
-        .send((std::mem::replace(command, Command::new("")), answer))
+        .send((std::mem::replace(command, Command::new("")), network, answer))
         .unwrap();
     let (same, child) = answered.recv().unwrap();
     *command = same;
