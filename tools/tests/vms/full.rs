@@ -54,8 +54,8 @@ fn guests_wait_for_room_and_the_alert_says_how_to_make_it() {
     }
     let alert = wait_for_alert(&cluster, 2);
     assert!(run("alert list").contains("critical"));
-    run("vm pause web");
     cluster.refuses(1, &words("vm migrate web --to n2"), "wait for room");
+    run("vm pause web");
     run("vm resume web");
     run("vm kill victim");
     run("vm delete victim");
