@@ -129,7 +129,8 @@ export function nodeActions(node: Host) {
         },
       ],
       next: () => '#/nodes',
-      plan: (v) => call(['node', 'remove', name, !!v.force && '--force'], 'DELETE', v.force ? `${path}?force=true` : path),
+      plan: (v) =>
+        call(['node', 'remove', name, !!v.force && '--force'], 'DELETE', v.force ? `${path}?force=true` : path),
     },
   });
 }
@@ -371,7 +372,7 @@ export const networkActions = ({ name, kind, strict }: Api['NetworkSummary']) =>
         right('storage', 'Guests reach the storage network'),
         right('plain_tunnel', 'The tunnel between nodes may be unencrypted'),
       ],
-      problem: (v) => (v.storage || v.plain_tunnel ? undefined : 'Choose what to change.'),
+      problem: (v) => !v.storage && !v.plain_tunnel && 'Choose what to change.',
       plan: (v) =>
         call<'NetworkRights'>(
           ['network', 'set', name, flag('storage', v.storage), flag('plain-tunnel', v.plain_tunnel)],
