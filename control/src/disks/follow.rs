@@ -8,7 +8,7 @@ use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::ids::{BLOCK, DiskUuid};
 use unibody_dataplane::store::codec::Superblock;
 use unibody_dataplane::store::{FormatOptions, Store};
-use unibody_state::{FORMAT_WITH_SAFE_DEFAULTS, State};
+use unibody_state::State;
 
 use super::label::{Label, Masters};
 use super::positions::KnownDisks;
@@ -57,7 +57,6 @@ pub(crate) enum NewDisks {
 impl NewDisks {
     pub(crate) fn of(state: &State) -> Self {
         match state.recovery.key {
-            _ if state.format < FORMAT_WITH_SAFE_DEFAULTS => NewDisks::Plain,
             _ if state.has_encrypted_disk() => NewDisks::OnlyEncrypted,
             Some(_) => NewDisks::Encrypted,
             None => NewDisks::Plain,

@@ -11,7 +11,7 @@ use unibody_state::{Allow, Filter, Mac, Nic, NodeId, Prefix, Service, State, Vm}
 
 use super::records::{Records, Tap};
 use super::rules;
-use super::tool::{NFT, nft};
+use super::tool::{list_table, nft};
 
 /// What passes every allow list: the replies to the guest that need no state, and what it needs to get an address and to find its neighbours.
 const REPLIES: &str = "ether type != { ip, ip6, arp } drop
@@ -49,7 +49,7 @@ impl Filters {
     ) -> Result<(), String> {
         let table = format!("unibody_strict_{:016x}", me.0);
         let body = table_body(state, records, notices);
-        let list = || NFT.run(&["--terse", "list", "table", "bridge", &table]).ok();
+        let list = || list_table("bridge", &table).ok();
         let before = (!body.is_empty()).then(list).flatten();
         if self
             .0

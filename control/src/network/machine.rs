@@ -85,6 +85,20 @@ impl Link {
 pub(super) struct Links(pub(super) Vec<Link>);
 
 impl Links {
+    /// Whether a device is attached to a network outside the machine. Tunnels and the bridges of containers and guests are not.
+    pub(super) fn leads_outside(&self, link: &Link) -> bool {
+        let is_of =
+            |link: &Link, kinds: [&str; 2]| kinds.iter().any(|kind| link.linkinfo["info_kind"] == *kind);
+        let mut ports = self
+            .0
+            .iter()
+            .filter(|port| port.master.as_ref() == Some(&link.name));
+        match link.is_bridge() {
+            true => ports.any(|port| !is_of(port, ["veth", "tun"])),
+            false => !is_of(link, ["wireguard", "tun"]),
+        }
+    }
+
     pub(super) fn read() -> Result<Self, String> {
         list(&["-json", "-details", "address", "show"])
     }

@@ -325,8 +325,7 @@ impl Provider {
     }
 
     fn write_rules(&mut self, round: &Round, text: String) -> Result<(), String> {
-        // The elements of sets change with the traffic.
-        let list_one = |family| NFT.run(&["--terse", "list", "table", family, &self.key.table()]);
+        let list_one = |family| super::tool::list_table(family, &self.key.table());
         let list = || Ok::<_, String>(list_one("inet")? + &list_one("bridge")?);
         let mut was_deleted = false;
         if let Some((_, listed)) = self.rules.as_ref().filter(|(written, _)| *written == text) {

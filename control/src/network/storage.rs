@@ -36,7 +36,7 @@ impl std::fmt::Display for NodeSubnet {
 }
 
 /// The IPv4 subnets in which this machine has one of the `nodes`' addresses. `uplinks` have a default route. Without any, the
-/// only interface with an address is the LAN.
+/// only interface that has an address and leaves the machine is the LAN.
 pub(super) fn subnets(
     owner: &Owner,
     links: &Links,
@@ -47,15 +47,29 @@ pub(super) fn subnets(
         link.link_type != "loopback" && !owner.is_of_cluster(link) && link.addresses().next().is_some()
     };
     let outer = Vec::from_iter(links.0.iter().filter(is_outer));
+    let is_uplink = |link: &Link| uplinks.contains(&link.name);
+    let is_way_out = |link: &Link| is_uplink(link) || links.leads_outside(link);
+    let lan = Vec::from_iter(
+        outer
+            .iter()
+            .filter(|link| is_uplink(link))
+            .flat_map(|link| link.addresses()),
+    );
     let mut found = Vec::new();
     for link in &outer {
+        let has_other = outer
+            .iter()
+            .any(|other| other.name != link.name && is_way_out(other));
         for (address, length) in link.addresses() {
             if let (IpAddr::V4(own), true, 1..32) = (address, nodes.contains(&address), length) {
+                let first = |of: Ipv4Addr| Ipv4Addr::from_bits(of.to_bits() & u32::MAX << (32 - length));
+                let is_lan =
+                    (lan.iter()).any(|(one, _)| matches!(*one, IpAddr::V4(one) if first(one) == first(own)));
                 found.push(NodeSubnet {
-                    first: Ipv4Addr::from_bits(own.to_bits() & u32::MAX << (32 - length)),
+                    first: first(own),
                     length,
                     interface: link.name.clone(),
-                    is_storage: outer.len() > 1 && !uplinks.contains(&link.name),
+                    is_storage: has_other && !is_lan,
                 });
             }
         }

@@ -63,11 +63,16 @@ fn link_local_addresses_are_dropped_before_any_way_out() {
 #[test]
 fn the_subnet_of_the_nodes_is_for_storage_unless_it_is_the_lan() {
     let users = json!({ "ifname": "eth1", "addr_info": [{ "local": "192.0.2.1", "prefixlen": 24 }] });
+    let twin = json!({ "ifname": "eth1", "addr_info": [{ "local": "10.0.0.2", "prefixlen": 24 }] });
+    let mut containers = users.clone();
+    containers["linkinfo"] = json!({ "info_kind": "bridge" });
     for (more, uplink, is_storage) in [
         (&[][..], None, false),
         (&[users.clone()], Some("eth0"), false),
         (&[users.clone()], Some("eth1"), true),
         (&[users.clone()], None, true),
+        (&[twin.clone()], Some("eth1"), false),
+        (&[containers.clone()], None, false),
     ] {
         let uplinks = Vec::from_iter(uplink.map(String::from));
         let found = storage::subnets(&owner(), &links(more), &uplinks, &[ip("10.0.0.1")].into());

@@ -60,6 +60,13 @@ pub(super) fn nft(rules: &str) -> Result<(), String> {
     NFT.feed(&["-f", "-"], rules).map(drop)
 }
 
+/// The text of a table, without what changes with the traffic: the elements of its sets, and their number.
+pub(super) fn list_table(family: &str, name: &str) -> Result<String, String> {
+    let listed = NFT.run(&["--terse", "list", "table", family, name])?;
+    let lines = listed.lines().filter_map(|line| line.split("# count").next());
+    Ok(lines.flat_map(|line| [line.trim_end(), "\n"]).collect())
+}
+
 /// Runs commands of `ip`, up to the first one that fails.
 pub(super) fn ip(commands: &[String]) -> Result<(), String> {
     if commands.is_empty() {

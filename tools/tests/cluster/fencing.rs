@@ -75,8 +75,6 @@ fn a_vm_is_cut_off_before_it_is_placed_elsewhere_unless_it_has_no_ha() {
             must(&cluster.space(node), &format!("ip {command}"));
         }
     }
-    // Beside these interfaces, the subnet that has the server counts as the storage network.
-    cluster.run(1, &["network", "set", "default", "--storage", "on"]);
     define(&cluster, "nat", IN_DEFAULT);
     define(&cluster, "bridged", "networks = [{ tap = 'bridged' }]");
     define(&cluster, "routed", "networks = [{ tap = 'routed' }]");

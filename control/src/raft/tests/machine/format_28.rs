@@ -5,8 +5,8 @@ use unibody_state::fixtures::{
     add_disk, attach, create_volume, define_vm, disk_up, nat, place_vm, position, run_vm,
 };
 use unibody_state::{
-    AccessCommand, Command, Disk, Keep, Named, NamedToken, NetworkRights, NodeId, Part, Point, Proof, Purpose, Role,
-    Secret, SnapshotCommand, StorageSettings, UserChange, VmCommand,
+    AccessCommand, Command, Disk, Keep, Named, NamedToken, NetworkRights, NodeId, Part, Point, Proof,
+    Purpose, Role, Secret, SnapshotCommand, StorageSettings, UserChange, VmCommand,
 };
 
 use super::{add_node, check_golden_files};

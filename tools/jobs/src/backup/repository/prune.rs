@@ -84,9 +84,11 @@ impl Repository {
     /// needed. After a crash the index may still name them, which the next run mends.
     fn prune_once(&self, is_full: bool) -> Result<()> {
         let mut options = PruneOptions::default().instant_delete(true);
-        if is_full {
+        // A server that cannot flush could lose the new packs in a power loss, and keep the removal of the old ones.
+        if is_full || !self.flushes() {
             options.max_repack = LimitOption::Percentage(0);
-        } else {
+        }
+        if !is_full {
             self.backend.commit()?;
         }
         *self.backend.run() = super::backend::Run {
