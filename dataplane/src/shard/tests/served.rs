@@ -1,7 +1,7 @@
 //! A volume on memory disks with a guest, on a reactor that a test runs turn by turn.
 
 use super::*;
-use crate::config::Change;
+use crate::config::{Change, Proposal};
 use crate::frontend::tests::BUFFER_AT;
 
 pub(super) const VOLUME: VolumeIndex = VolumeIndex(0);
@@ -121,9 +121,13 @@ impl Served {
 
 /// Commits the next event if it is a proposal.
 fn commit_proposal(scene: &mut Scene, config: &mut VolumeConfig) {
-    let Ok(Event::Proposal(_, _, proposal)) = scene.events.try_recv() else {
-        return;
-    };
+    if let Ok(Event::Proposal(volume, _, proposal)) = scene.events.try_recv() {
+        commit(scene, volume, config, &proposal);
+    }
+}
+
+/// Applies a proposal to the configuration of its volume, and tells the reactor.
+pub(super) fn commit(scene: &mut Scene, volume: VolumeIndex, config: &mut VolumeConfig, proposal: &Proposal) {
     let (Change::MarkStale { disk, chunks, .. }
     | Change::StartRebuild { disk, chunks }
     | Change::MarkInSync { disk, chunks, .. }) = &proposal.change
@@ -145,7 +149,7 @@ fn commit_proposal(scene: &mut Scene, config: &mut VolumeConfig) {
     }
     config.config += 1;
     let outcome = Outcome::Committed(config.clone());
-    scene.shard.command(Command::Decided(VOLUME, outcome));
+    scene.shard.command(Command::Decided(volume, outcome));
 }
 
 #[test]

@@ -13,13 +13,18 @@ const READ: u32 = 0;
 struct Rig {
     scene: Scene,
     now: u64,
+    configs: Vec<VolumeConfig>,
 }
 
 impl Rig {
     fn new() -> Self {
         let mut scene = Scene::new();
         scene.stop_ticks();
-        Rig { scene, now: LATER }
+        Rig {
+            scene,
+            now: LATER,
+            configs: Vec::new(),
+        }
     }
 
     fn add_disk(&mut self, index: u16) -> DiskUp {
@@ -33,7 +38,7 @@ impl Rig {
         up
     }
 
-    /// Adds a volume on a disk, and starts its queue.
+    /// Adds the volume with the next `number` on a disk, and starts its queue.
     fn serve(&mut self, number: u16, disk: DiskUp, is_up: bool, queue: crate::frontend::Queue) -> QueueKey {
         let config = VolumeConfig {
             id: VolumeId(u32::from(number) + 1),
@@ -41,6 +46,7 @@ impl Rig {
             ..config(&disk)
         };
         queue.shared().set_capacity(config.size);
+        self.configs.push(config.clone());
         let ups = Vec::from_iter(is_up.then_some(disk));
         self.scene
             .shard
@@ -66,9 +72,19 @@ impl Rig {
             for _ in 0..10 {
                 self.scene.shard.clock.set(self.now);
                 self.scene.shard.turn();
+                self.commit_proposals();
             }
             self.scene.shard.clock.set(self.now);
             self.scene.shard.tick();
+        }
+    }
+
+    fn commit_proposals(&mut self) {
+        while let Ok(event) = self.scene.events.try_recv() {
+            if let Event::Proposal(volume, _, proposal) = event {
+                let config = &mut self.configs[usize::from(volume.0) / 2];
+                served::commit(&mut self.scene, volume, config, &proposal);
+            }
         }
     }
 
