@@ -67,15 +67,20 @@ fn the_subnet_of_the_nodes_is_for_storage_unless_it_is_the_lan() {
     let mut containers = users.clone();
     containers["linkinfo"] = json!({ "info_kind": "bridge" });
     for (more, uplink, is_storage) in [
-        (&[][..], None, false),
-        (&[users.clone()], Some("eth0"), false),
-        (&[users.clone()], Some("eth1"), true),
-        (&[users.clone()], None, true),
-        (&[twin.clone()], Some("eth1"), false),
-        (&[containers.clone()], None, false),
+        (None, None, false),
+        (Some(&users), Some("eth0"), false),
+        (Some(&users), Some("eth1"), true),
+        (Some(&users), None, true),
+        (Some(&twin), Some("eth1"), false),
+        (Some(&containers), None, false),
     ] {
         let uplinks = Vec::from_iter(uplink.map(String::from));
-        let found = storage::subnets(&owner(), &links(more), &uplinks, &[ip("10.0.0.1")].into());
+        let found = storage::subnets(
+            &owner(),
+            &links(more.cloned().as_slice()),
+            &uplinks,
+            &[ip("10.0.0.1")].into(),
+        );
         let found = Vec::from_iter(found.iter().map(|subnet| (subnet.to_string(), subnet.is_storage)));
         assert_eq!(found, [("10.0.0.0/24".into(), is_storage)]);
     }

@@ -322,6 +322,7 @@ export const newNetworkAction = (): Action => ({
 const right = (key: string, label: string): Field => ({
   key,
   label,
+  optional: true,
   choices: [
     ['', 'Unchanged'],
     ['on', 'Yes'],

@@ -99,6 +99,7 @@ export const cloneAction = ({ kind, name }: Subject, snapshot?: string): Action 
     {
       key: 'tpm',
       label: 'TPM',
+      optional: true,
       choices: [
         ['', 'The VM has none'],
         ['new', 'A blank one'],
