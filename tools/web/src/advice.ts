@@ -33,6 +33,8 @@ const PLACES: Record<string, string> = {
   'image delete': 'Images › $1 › Delete',
   'network list': 'Networks',
   'network create': 'Networks › Create network',
+  'network set --storage': 'Networks › $1 › Set rights',
+  'network set --plain-tunnel': 'Networks › $1 › Set rights',
   'network set --strict': 'Networks › $1 › Turn strict on',
   'network set': 'Networks › $1 › Change',
   'node list': 'Nodes',
@@ -45,6 +47,7 @@ const PLACES: Record<string, string> = {
   'node remove': 'Nodes › $1 › Remove',
   'snapshot list': '$1 › Snapshots and backups',
   'snapshot restore': '$1 › Snapshots and backups › $2 › Restore',
+  'snapshot delete': '$1 › Snapshots and backups › $2 › Delete',
   'snapshot schedule': '$1 › Snapshots and backups › Schedule snapshots',
   'standby list': 'Backups',
   'standby follow --lag-max': 'Backups › $1 › Set allowed lag',
@@ -70,8 +73,10 @@ const PLACES: Record<string, string> = {
   'vm swap': 'VMs › $1 › Definition',
   'vm add-volume': 'VMs › $1 › Add volume',
   'vm delete': 'VMs › $1 › Delete',
+  'vm kill': 'VMs › $1 › Power off',
   'vm limit': 'VMs › $1 › Cap CPU and network',
   'vm migrate --cancel': 'VMs › $1 › End the migration',
+  'vm pause': 'VMs › $1 › Pause',
   'vm reboot': 'VMs › $1 › Restart',
   'vm rename': 'VMs › $1 › Rename',
   'vm resume': 'VMs › $1 › Resume',
@@ -114,7 +119,7 @@ function placeOf(command: string) {
         start.split(' ').every((word, at) => (word.startsWith('--') ? all.includes(word) : all[at] === word)) &&
         ONLY_TYPED.every((word) => !all.includes(word) || start.includes(word)),
     ) ?? [];
-  const names = command.replaceAll("'", '').split(' --')[0].split(' ').slice(2);
+  const names = command.replaceAll("'", '').replace(' --is-volume', '').split(' --')[0].split(' ').slice(2);
   const part = (text: string) =>
     text[0] === '$' ? names[Number(text[1]) - 1]?.replace(/^(NAME|DISK|VM|NODE)$/, '') : text;
   return place?.split(' › ').map(part).filter(Boolean).join(' › ');
