@@ -140,7 +140,7 @@ fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
         file.write_all(&block).unwrap();
     }
     let (control, socket) = (place.str("state/control.sock"), place.str("v.sock"));
-    let measure = |arguments: &[&str]| {
+    let peak = |arguments: &[&str]| {
         let report = place.str("peak");
         let spool = format!("TMPDIR={}", files.path().display());
         let time = [
@@ -155,8 +155,11 @@ fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
         tool("env", &[&time[..], arguments, &["--control", &control]].concat());
         let kib: u64 = std::fs::read_to_string(report).unwrap().trim().parse().unwrap();
         println!("{}: {kib} KiB", arguments.join(" "));
-        assert!(kib << 10 < BYTES / 10);
+        kib << 10
     };
+    // The program's own pages count too, and their number depends on the build and on the page cache.
+    let program = peak(&["volume", "list"]);
+    let measure = |arguments: &[&str]| assert!(peak(arguments) < program + BYTES / 10);
     tool("zstd", &["-1", &original]);
     // Each export is compared with the original, and is the next import.
     let mut image = format!("{original}.zst");

@@ -127,7 +127,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     cluster.run(2, &["cluster", "set", "--vm-timeout", "45"]);
     assert_eq!(
         cluster.run(2, &["cluster", "show"]),
-        "vm-timeout: 45 s\nbalance: on\ncode: off\nalert-delay: 120 s\noperator-import-hosts: none\noperator-networks: none\n"
+        "vm-timeout: 45 s\nbalance: on\ncode: off\ncopies: auto (now 2)\ndelete-snapshots-early: off\nalert-delay: 120 s\noperator-import-hosts: none\noperator-networks: none\n"
     );
     printed("change the cluster's settings (vm_timeout 45), asked from 127.0.0.1: done");
 
