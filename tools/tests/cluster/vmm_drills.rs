@@ -40,7 +40,7 @@ fn spoil_the_second_boot(command: &mut Command, dir: &Path) {
         r#"#!/bin/sh
 socket=$(echo "$*" | sed -n 's/.*id=chr-drill[^ ]*path=\([^, ]*\).*/\1/p')
 if [ -n "$socket" ] && ! mkdir "$0.1" && mkdir "$0.2"; then
-    '{}' bench "$socket" --fill --bs 4K --size 4K
+    '{}' bench "$socket" --fill --force --bs 4K --size 4K
 fi >/dev/null 2>&1
 exec qemu-system-x86_64 "$@"
 "#,
