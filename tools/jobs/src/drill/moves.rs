@@ -61,8 +61,13 @@ fn start(session: &Session, drill: &Drill, name: &str, [keys, cmdline, tables]: 
             format!("{begin} = {}\n", toml::Value::String(value))
         })
     };
+    // A guest reports wrong data by powering off, and the drill sees that by its next start.
+    let restarts = match session.client.status()?.format >= unibody_state::FORMAT_WITH_SAFE_DEFAULTS {
+        true => "stay_off = false",
+        false => "",
+    };
     let definition = format!(
-        "name = '{name}'\nmemory = '64M'\nbalance = false\n{keys}\n{}[boot]\nkernel = '{}'\ncmdline = '{cmdline}'\n{tables}\n{}",
+        "name = '{name}'\nmemory = '64M'\nbalance = false\n{restarts}\n{keys}\n{}[boot]\nkernel = '{}'\ncmdline = '{cmdline}'\n{tables}\n{}",
         line("vmm", &drill.vmm),
         guest::BUILT_IN,
         line("[[networks]]\nnetwork", &drill.network),
