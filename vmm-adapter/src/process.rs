@@ -55,6 +55,19 @@ impl Process {
         }
     }
 
+    /// Whether a signal has stopped it.
+    pub fn is_stopped(&self) -> bool {
+        read_stat(self.pid).is_ok_and(|stat| parse_stat(&stat) == Some(('T', *self)))
+    }
+
+    /// Lets it go on after a signal has stopped it.
+    ///
+    /// # Errors
+    /// The kernel has refused the signal.
+    pub fn resume(&self) -> io::Result<()> {
+        self.signal(Signal::CONT)
+    }
+
     /// Sends SIGKILL. A process that has already ended is not an error.
     pub(crate) fn kill(&self) -> io::Result<()> {
         self.signal(Signal::KILL)

@@ -16,6 +16,7 @@
 //! <root>/<name>/vnc.sock    the guest's display
 //! <root>/<name>/cdN.sock    where QEMU reads CD-ROM number N by NBD; the caller of the start serves it
 //! <root>/<name>/sdN.sock    the same for SATA disk number N
+//! <root>/<name>/uefi.sock   the same for uefi.vars, if the VM has a volume for them
 //! <root>/<name>/media       the volumes that were put into CD-ROM drives since the start
 //! <root>/<name>/qga.sock    the port of the guest agent
 //! <root>/<name>/tpm         a link to the directory in memory that has the state of the TPM
@@ -38,20 +39,24 @@
 //!
 //! No daemon supervises the VMs: the control plane decides which of them should run.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 
-use crate::process::{Process, parse_stat};
+use crate::process::{POLL, Process, parse_stat};
 use crate::profile::{VMM_DIR, VMM_DIR_ENV, VmmFile};
 use crate::spec::{Machine, VmSpec, VolumeSpec, check_socket};
 use crate::{Accel, Profile, VmmError, VmmName};
+
+/// How long a command waits for the lock of a VM. A node takes it for moments of its own, as when it completes a removal.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Environment variable that sets the root of the runtime directories.
 pub const RUNTIME_ENV: &str = "UNIBODY_RUNTIME_DIR";
@@ -240,7 +245,12 @@ impl RuntimeRoot {
         self.vm(name).sata_socket(index)
     }
 
-    /// The file in which QEMU keeps the UEFI variables. A start creates it if it is missing.
+    /// The same for the UEFI variables, if the VM has a volume for them.
+    pub fn uefi_socket(&self, name: &str) -> PathBuf {
+        self.vm(name).uefi_socket()
+    }
+
+    /// The file with the UEFI variables. A start creates it if it is missing.
     pub fn uefi_variables(&self, name: &str) -> PathBuf {
         self.vm(name).uefi_variables()
     }
@@ -341,7 +351,7 @@ impl VmDir {
             .map_err(VmmError::io("creating the runtime directory", &self.path))
     }
 
-    /// Locks the VM for a change. Fails at once if another command has locked it.
+    /// Locks the VM for a change. Fails if another command keeps it locked for [`LOCK_TIMEOUT`].
     pub(crate) fn lock(&self) -> Result<VmLock, VmmError> {
         let path = self.path.join("lock");
         if !self.path.exists() {
@@ -353,13 +363,19 @@ impl VmDir {
             .append(true)
             .open(&path)
             .map_err(VmmError::io("opening the lock", &path))?;
-        match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(VmLock { _file: file }),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(VmmError::Busy {
-                name: self.name.clone(),
-                lock: path,
-            }),
-            Err(errno) => Err(VmmError::io("taking the lock", path)(errno.into())),
+        let end = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(VmLock { _file: file }),
+                Err(TryLockError::WouldBlock) if Instant::now() < end => std::thread::sleep(POLL),
+                Err(TryLockError::WouldBlock) => {
+                    return Err(VmmError::Busy {
+                        name: self.name.clone(),
+                        lock: path,
+                    });
+                }
+                Err(TryLockError::Error(error)) => return Err(VmmError::io("taking the lock", path)(error)),
+            }
         }
     }
 
@@ -399,6 +415,10 @@ impl VmDir {
 
     pub(crate) fn sata_socket(&self, index: usize) -> PathBuf {
         self.path.join(format!("sd{index}.sock"))
+    }
+
+    pub(crate) fn uefi_socket(&self) -> PathBuf {
+        self.path.join("uefi.sock")
     }
 
     pub(crate) fn agent_socket(&self) -> PathBuf {

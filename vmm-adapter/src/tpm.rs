@@ -3,15 +3,19 @@
 //! Its state is a file that `swtpm` replaces by a rename, so each copy of it is whole. The file is in memory, because system disks
 //! are not encrypted. The caller keeps it in a volume. `swtpm` parses the guest's commands and can write its directory, so nothing
 //! in there is trusted.
+//!
+//! The kernel stops `swtpm` at each such rename, which is before it answers the guest. The caller [resumes](Process::resume) it once
+//! the volume has the file. So no process has to sit between QEMU and `swtpm`, and the guest also waits while the node is down.
 
 mod apparmor;
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -50,11 +54,36 @@ pub(crate) fn process(dir: &VmDir) -> Option<Process> {
 
 /// Ends the TPM of a VM that does not run.
 pub(crate) fn end(dir: &VmDir) {
-    if let Some(process) = process(dir).filter(|process| !process.wait(EXIT_TIMEOUT.into())) {
+    let Some(process) = process(dir) else { return };
+    let has_written = || process.is_stopped().then_some(()).ok_or(());
+    process.retry(EXIT_TIMEOUT, has_written).ok();
+    if process.is_alive() {
         // If the TPM process survives the kill, it still has no guest, and no later start uses its directory.
         process.kill().ok();
         process.wait(EXIT_TIMEOUT.into());
     }
+}
+
+/// Has the kernel stop the process of `command` whenever a file in `dir` is renamed. The process must keep the returned descriptor.
+fn stop_at_renames(command: &mut Command, dir: &Path) -> io::Result<File> {
+    const F_SETSIG: libc::c_int = 10;
+    const DN_RENAME: libc::c_uint = 0x10;
+    const DN_MULTISHOT: libc::c_uint = 0x8000_0000;
+    let dir = File::open(dir)?;
+    let fd = dir.as_raw_fd();
+    // SAFETY: the closure runs between fork and exec, and makes only two system calls, which take numbers. The caller keeps the
+    // descriptor open until then.
+    unsafe {
+        command.pre_exec(move || {
+            let has_failed = libc::fcntl(fd, F_SETSIG, libc::SIGSTOP) < 0
+                || libc::fcntl(fd, libc::F_NOTIFY, DN_RENAME | DN_MULTISHOT) < 0;
+            match has_failed {
+                true => Err(io::Error::last_os_error()),
+                false => Ok(()),
+            }
+        })
+    };
+    Ok(dir)
 }
 
 /// Starts the TPM. Returns the socket for QEMU.
@@ -72,12 +101,12 @@ pub(crate) fn start(dir: &VmDir, log: &File) -> Result<File, VmmError> {
             "--ctrl",
         ]);
         command.arg(format!("type=unixio,clientfd={}", theirs.as_raw_fd()));
-        let entrance = companion::of_vm(
-            &mut command,
-            dir,
-            &fs::read_link(dir.tpm())?,
+        let home = fs::read_link(dir.tpm())?;
+        let passed = vec![
             OwnedFd::from(theirs).into(),
-        )?;
+            stop_at_renames(&mut command, &home)?,
+        ];
+        let entrance = companion::of_vm(&mut command, dir, &home, passed)?;
         let mut record = File::create(process_file(dir))?;
         record.write_all(boot().map_err(std::io::Error::other)?.as_bytes())?;
         spawn_detached(&mut command, log, record, Some(Box::new(entrance)))?;
@@ -140,5 +169,38 @@ impl RuntimeRoot {
         prepare()
             .map(drop)
             .map_err(VmmError::io("creating a directory for the TPM", "/dev/shm"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_goes_no_further_than_its_rename_until_it_is_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name| dir.path().join(name);
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", "touch a; mv a b; touch c; mv c d; touch e"])
+            .current_dir(dir.path());
+        let watched = stop_at_renames(&mut command, dir.path()).unwrap();
+        // SAFETY: the closure makes one system call.
+        unsafe {
+            command.pre_exec(move || Ok(rustix::io::fcntl_setfd(&watched, rustix::io::FdFlags::empty())?))
+        };
+        let mut child = command.spawn().unwrap();
+        let process = Process::from_pid(child.id()).unwrap();
+        for (renamed, next) in [("b", "c"), ("d", "e")] {
+            let has_stopped = || {
+                (path(renamed).exists() && process.is_stopped())
+                    .then_some(())
+                    .ok_or(())
+            };
+            process.retry(Duration::from_secs(60), has_stopped).unwrap();
+            assert!(!path(next).exists());
+            process.resume().unwrap();
+        }
+        assert!(child.wait().unwrap().success() && path("e").exists());
     }
 }

@@ -109,13 +109,14 @@ impl Client {
         {
             bail!("the node at {} can not be used: {why}", self.address);
         }
-        let code = ErrorCode::unanswered(is_change && !answer.as_ref().is_err_and(is_unsent));
-        let mut answer = answer.with_context(|| {
-            code.because(format!(
-                "no node answers at {}: start it with `unibody node run`, or name another one with --api",
-                self.address
-            ))
-        })?;
+        let may_have_changed = is_change && !answer.as_ref().is_err_and(is_unsent);
+        let code = ErrorCode::unanswered(may_have_changed);
+        let advice = match may_have_changed {
+            true => "the change may still take effect, so look at `unibody status` before you repeat it",
+            false => "start it with `unibody node run`, or name another one with --api",
+        };
+        let mut answer =
+            answer.with_context(|| code.because(format!("no node answers at {}: {advice}", self.address)))?;
         let is_success = answer.status().is_success();
         let body = answer
             .body_mut()

@@ -26,8 +26,10 @@ use crate::waits::Readings;
 
 /// How long a node may take to notice that nobody uses a volume any more.
 const NOTICED: Duration = Duration::from_secs(10);
-/// A request for many clones takes this much longer than others.
-const CLONING: Duration = Duration::from_secs(900);
+/// A request that places many chunks may take this much longer than others, as for many clones or a large volume.
+const PLACING: Duration = Duration::from_secs(900);
+/// The size of a volume that needs all of that time. It is the most that one request adds.
+const PLACING_BYTES: u64 = 64 << 40;
 const NO_NODES: &str = "--on names a node of a cluster, and this is a standalone node: leave it out";
 
 /// A node by itself or a cluster. A call fails if the node does not answer or refuses; the error says what to do.
@@ -37,6 +39,11 @@ pub enum Target {
     Alone(PathBuf),
     /// A cluster.
     Cluster(Client),
+}
+
+/// The client with the time for placing the chunks of so many bytes.
+fn for_size(client: &Client, bytes: u64) -> Client {
+    client.with_more_time(PLACING.mul_f64(bytes.min(PLACING_BYTES) as f64 / PLACING_BYTES as f64))
 }
 
 impl From<&Client> for Target {
@@ -203,7 +210,7 @@ impl Target {
             Target::Cluster(client) if new.unfinished && client.status()?.format < FORMAT_WITH_DAMAGE => {
                 unmarked()
             }
-            Target::Cluster(client) => client.post("/v1/volumes", new).map(|()| None),
+            Target::Cluster(client) => for_size(client, new.size).post("/v1/volumes", new).map(|()| None),
         }
     }
 
@@ -231,7 +238,9 @@ impl Target {
         let (path, name) = (path("volumes", name, "/resize"), name.into());
         match self {
             Target::Alone(control) => call_for_warning(control, &Request::VolumeResize { name, size }),
-            Target::Cluster(client) => client.post(&path, &Resize { size }).map(|()| None),
+            Target::Cluster(client) => for_size(client, size)
+                .post(&path, &Resize { size })
+                .map(|()| None),
         }
     }
 
@@ -343,7 +352,7 @@ impl Target {
         let (path, name) = (path("volumes", name, "/mirror"), name.into());
         match self {
             Target::Alone(control) => call(control, &Request::VolumeMirror { name, copies }),
-            Target::Cluster(client) => client.post(&path, &copies),
+            Target::Cluster(client) => client.with_more_time(PLACING).post(&path, &copies),
         }
     }
 
@@ -494,7 +503,7 @@ impl Target {
             }
             Action::Schedule(schedule) => client.put(&format!("/v1/schedules/{subject}"), &schedule),
             Action::Clone(new) => client
-                .with_more_time(CLONING)
+                .with_more_time(PLACING)
                 .post(&format!("{volume}/clone"), &new),
             Action::MakeImage => client.post(&format!("{volume}/image"), &()),
             Action::Finish => client.post(&format!("{volume}/finish"), &()),

@@ -1,5 +1,6 @@
 //! Changes, empties and removes nodes, and forwards requests that only one particular node can fulfil.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -14,7 +15,7 @@ use unibody_client::status::NodeStatus;
 use unibody_client::vm_control::VmAct;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
 use unibody_state::{
-    BATCH_MAX, Command, FORMAT_WITH_MIGRATION, MigrationCommand, NodeId, Role, State as Control,
+    BATCH_MAX, Command, FORMAT_WITH_MIGRATION, MigrationCommand, Node, NodeId, Role, State as Control,
 };
 
 use super::admit::require;
@@ -73,19 +74,40 @@ pub(super) async fn maintain_node(
 ) -> Done {
     let (view, _) = api.view().await;
     let node = find_node(&view.state, &node)?;
-    if on && !force {
-        let reported = api.disk_reports(&view.state).await;
-        let voters = Vec::from_iter(api.cluster.status().voters.iter().copied());
-        let reasons = why_needed(&view.state, &voters, &reported, node);
-        if !reasons.is_empty() {
-            return Err(conflict(format!(
-                "node {} must not go down now: {}. Mend that first, or add --force if guests may wait for the node",
-                name_of(&view.state, node),
-                reasons.join("; ")
-            )));
-        }
+    let must_check = on && !force;
+    if must_check {
+        check_not_needed(&api, &view.state, node).await?;
     }
-    vacate(&api, node, on, live_only, Command::Maintenance { node, on }).await
+    let done = vacate(&api, node, on, live_only, Command::Maintenance { node, on }).await?;
+    // Of requests for several nodes at once, the one that is committed later sees the others now.
+    let (after, _) = api.view().await;
+    let is_new = |(other, record): (&NodeId, &Node)| {
+        *other != node && record.maintenance && view.state.nodes.get(other).is_none_or(|old| !old.maintenance)
+    };
+    if must_check
+        && after.state.nodes.iter().any(is_new)
+        && let Err(refusal) = check_not_needed(&api, &after.state, node).await
+    {
+        let on = view.state.nodes[&node].maintenance;
+        api.propose(Command::Maintenance { node, on }).await?;
+        return Err(refusal);
+    }
+    Ok(done)
+}
+
+/// Refuses a node that the majority or an only copy of data needs.
+async fn check_not_needed(api: &Api, state: &Arc<Control>, node: NodeId) -> Result<(), Failure> {
+    let reported = api.disk_reports(state).await;
+    let voters = Vec::from_iter(api.cluster.status().voters.iter().copied());
+    let reasons = why_needed(state, &voters, &reported, node);
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "node {} must not go down now: {}. Mend that first, or add --force if guests may wait for the node",
+        name_of(state, node),
+        reasons.join("; ")
+    )))
 }
 
 /// Sets the memory that VMs may reserve on a node. VMs that run there keep theirs.

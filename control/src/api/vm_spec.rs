@@ -1,12 +1,11 @@
 //! Reads and writes the definition of a VM as TOML, or as typed JSON with the same keys.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use unibody_client::api::{NewVolume, VmDefinition};
 use unibody_client::definition::{Definition, ends_protection, known_features};
+use unibody_client::local_request::LocalRequest;
 use unibody_client::variables::VOLUME_BYTES;
 use unibody_client::vm_control::{NicLink, VmNeeds};
 use unibody_state::{DefinitionDigest, EventKind, Replaces, Role, State as Control};
@@ -24,14 +23,17 @@ fn tag(definition: &str) -> String {
     format!("\"{:032x}\"", DefinitionDigest::of(definition).0)
 }
 
-/// Whether this node has a VMM that keeps UEFI variables. Without one, a VM that has a volume for them would not start.
-async fn keeps_variables(api: &Api) -> bool {
-    let host = Arc::clone(&api.host);
-    let vmms = tokio::task::spawn_blocking(move || host.vmms())
-        .await
-        .unwrap_or_default();
-    let mut all = vmms.as_array().into_iter().flatten();
-    all.any(|one| known_features(&one["features"]).contains(&Feature::Variables))
+/// Whether a node has a VMM that keeps UEFI variables. Without one, a VM that has a volume for them would not start.
+async fn keeps_variables(api: &Api, state: &Control) -> bool {
+    let others = state.nodes.keys().copied().filter(|node| *node != api.me);
+    for node in [api.me].into_iter().chain(others) {
+        let vmms = api.ask(state, node, LocalRequest::Vmms).await.unwrap_or_default();
+        let mut all = vmms.as_array().into_iter().flatten();
+        if all.any(|one| known_features(&one["features"]).contains(&Feature::Variables)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// See [`Definition::complete`]. This also creates the volume for UEFI variables, if the definition lacks one.
@@ -48,8 +50,9 @@ async fn complete(
     let before = before.and_then(|vm| Definition::parse(&vm.spec.definition).ok());
     let before = before.as_ref().map(|before| &before.spec);
     definition.complete(before, state.format);
-    let has_had_volume = before.is_some_and(|before| before.boot.variables.is_some());
-    let is_possible = definition.spec.boot.uefi && (has_had_volume || keeps_variables(api).await);
+    let boot = &definition.spec.boot;
+    let is_new = boot.uefi && boot.variables.is_none() && before.is_none_or(|before| !before.boot.uefi);
+    let is_possible = !is_new || keeps_variables(api, state).await;
     let variables = is_possible.then(|| definition.name_variables(before)).flatten();
     definition
         .spec

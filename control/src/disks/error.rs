@@ -32,9 +32,9 @@ pub enum DiskError {
         /// Why not, and what to do.
         why: String,
     },
-    /// A new disk that is to stay plain would join encrypted ones.
+    /// A disk that is to stay plain, or that was removed, would join encrypted ones.
     #[error(
-        "{0} is not encrypted, unlike other disks, and any volume could get a plain copy there: format it again without --plain"
+        "{0} is not encrypted, unlike other disks, and any volume could get a plain copy there: format it again, with --force and without --plain"
     )]
     PlainAmongEncrypted(String),
     /// Formatting failed.

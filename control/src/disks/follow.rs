@@ -11,6 +11,7 @@ use unibody_dataplane::store::{FormatOptions, Store};
 use unibody_state::State;
 
 use super::label::{Label, Masters};
+use super::peek::Past;
 use super::positions::KnownDisks;
 use super::{DiskError, format, peek};
 use crate::random::random;
@@ -94,13 +95,15 @@ pub(super) fn follow(
     let (None, Ok(uuid)) = (Label::find(blocks), Store::identify(blocks)) else {
         return Ok(());
     };
-    if known.contains_key(&uuid) || !peek::is_empty(blocks) {
+    if known.contains_key(&uuid) {
         return Ok(());
     }
-    match (uuid.0 as u32 == STAYS_PLAIN, new_disks) {
-        (true, NewDisks::OnlyEncrypted) => return Err(DiskError::PlainAmongEncrypted(name.to_owned())),
-        (true, _) => return Ok(()),
-        (false, _) => {}
+    match (peek::past(blocks), new_disks) {
+        (Past::Unused, _) if uuid.0 as u32 != STAYS_PLAIN => {}
+        (Past::Unused | Past::Emptied, NewDisks::OnlyEncrypted) => {
+            return Err(DiskError::PlainAmongEncrypted(name.to_owned()));
+        }
+        _ => return Ok(()),
     }
     let mut first = [0; BLOCK];
     let superblock = blocks

@@ -72,17 +72,30 @@ impl BlockIo for Overlay<'_> {
     }
 }
 
-/// Whether a plain disk has never had a volume or a ledger.
-pub(super) fn is_empty(device: &mut dyn BlockIo) -> bool {
+/// What a plain disk was used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Past {
+    /// It has never had a volume or a ledger.
+    Unused,
+    /// It was in service, and has no data now.
+    Emptied,
+    /// It has data, or that is not known.
+    HasData,
+}
+
+pub(super) fn past(device: &mut dyn BlockIo) -> Past {
     let mut overlay = Overlay::on(device);
     let Ok((store, report)) = Store::open(&mut overlay, &options()) else {
-        return false;
+        return Past::HasData;
     };
     let ledger = Ledger::read(&store.read_ledger(&mut overlay)).summary();
-    report.chunks == 0
-        && !report.suspect
-        && DiskContents::read(&store).seals.is_empty()
-        && ledger.last.is_none()
+    if report.chunks > 0 || report.suspect {
+        Past::HasData
+    } else if DiskContents::read(&store).seals.is_empty() && ledger.last.is_none() {
+        Past::Unused
+    } else {
+        Past::Emptied
+    }
 }
 
 fn options() -> OpenOptions {

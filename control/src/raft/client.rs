@@ -112,8 +112,10 @@ impl RaftNetworkV2<Types> for Client {
         let reply = match is_heartbeat {
             true => self.heartbeat(call, option.hard_ttl()).await?,
             false => {
-                let bytes = serde_json::to_vec(&call).unwrap_or_default().len();
-                self.peers.call(self.target, &call, &[], limit_for(bytes)).await
+                let call = call.encode();
+                self.peers
+                    .call_encoded(self.target, &call, &[], limit_for(call.len()))
+                    .await
             }
         };
         let result = outcome(reply, expect_reply);

@@ -421,6 +421,17 @@ impl Peers {
         tail: &[u8],
         limit: Duration,
     ) -> Result<Reply, CallError> {
+        self.call_encoded(to, &call.encode(), tail, limit).await
+    }
+
+    /// The same for a caller that needs the length of the call.
+    pub(super) async fn call_encoded(
+        &self,
+        to: NodeId,
+        call: &[u8],
+        tail: &[u8],
+        limit: Duration,
+    ) -> Result<Reply, CallError> {
         let unreached = |why: String| CallError::Unreached(to.to_string(), why);
         if !self.is_open(self.me.node, to) {
             return Err(unreached("the test has cut the connection".into()));
@@ -448,7 +459,7 @@ impl Peers {
             }
         };
         let left = limit.saturating_sub(began.elapsed());
-        let reply = tokio::time::timeout(left, exchange(&mut link, call, tail)).await;
+        let reply = tokio::time::timeout(left, exchange_encoded(&mut link, call, tail)).await;
         let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match reply {
             Ok(_) if !self.is_open(to, self.me.node) => Err(CallError::Lost(
@@ -553,8 +564,18 @@ impl Peers {
     }
 }
 
+impl Call {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("every call can be encoded")
+    }
+}
+
 pub(super) async fn exchange(link: &mut Link<Stream>, call: &Call, tail: &[u8]) -> io::Result<Reply> {
-    link.send(&serde_json::to_vec(call)?).await?;
+    exchange_encoded(link, &call.encode(), tail).await
+}
+
+async fn exchange_encoded(link: &mut Link<Stream>, call: &[u8], tail: &[u8]) -> io::Result<Reply> {
+    link.send(call).await?;
     for piece in tail.chunks(PIECE) {
         link.send(piece).await?;
     }

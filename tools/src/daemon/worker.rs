@@ -13,6 +13,8 @@ pub(crate) enum Task {
     Cdrom { volume: PathBuf },
     /// The same, writable.
     Disk { volume: PathBuf },
+    /// The same for a file of UEFI variables.
+    Flash { file: PathBuf },
     /// Copy UEFI variables or the state of a TPM between a file and a volume.
     Variables { job: String },
     /// Print whether a volume can be booted only by a BIOS.
@@ -32,6 +34,7 @@ pub(crate) fn run(task: Task) -> Result<()> {
     let answer = match task {
         Task::Cdrom { volume } => return worker::run_drive(&volume, false, end_with_input),
         Task::Disk { volume } => return worker::run_drive(&volume, true, end_with_input),
+        Task::Flash { file } => return worker::run_flash(&file),
         Task::NeedsBios { volume } => end_with_input().and_then(|()| worker::needs_bios(&volume)),
         Task::Variables { job } => end_with_input().and_then(|()| worker::run_variables(&job)),
     };

@@ -75,8 +75,11 @@ fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
     cluster.wait(1, "the rebuild has begun", |status| {
         status["volumes"][0]["counters"]["bytes_synced"].as_u64() > Some(0)
     });
-    let verdict = verdict(&cluster, "--rw randwrite --rate 2 --iodepth 1");
-    assert_names(&verdict, "a rebuild or move that uses the same disks");
+    // Half of the new copies go to n3. While those are made, the slow link is free.
+    wait_within(Duration::from_secs(120), "the rebuild is named", || {
+        let verdict = verdict(&cluster, "--rw randwrite --rate 2 --iodepth 1");
+        verdict.find("spent waiting for a rebuild or move that uses the same disks")
+    });
 }
 
 #[test]

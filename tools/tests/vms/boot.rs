@@ -7,9 +7,9 @@ use serde_json::json;
 use unibody_harness::guest::boot_disk;
 use unibody_harness::net::Net;
 use unibody_harness::{Plan, skip, stdout, words};
-use unibody_vmm_adapter::VmmKind;
+use unibody_vmm_adapter::{VmmKind, find};
 
-use crate::vms::common::{Cluster, can_run};
+use crate::vms::common::{Cluster, can_run, wait};
 use crate::vms::viewer::{DOWN, ENTER, Screen, Viewer};
 
 /// A file that a test needs, and its Debian package.
@@ -205,6 +205,34 @@ fn uefi_variables_follow_the_vm_to_another_node_and_back_to_a_snapshot() {
     }
     cluster.run(1, &["vm", "kill", "a"]);
     cluster.refuses(1, &["vm", "remove-volume", "a", "a.uefi"], "UEFI variables");
+}
+
+#[test]
+fn a_variable_that_the_firmware_has_set_outlasts_the_loss_of_its_machine() {
+    const VARIABLE: &str = "setvar Mark -guid 3f2c1a90-5b7e-4d11-9c55-0a1b2c3d4e5f";
+    if !has(&[OVMF]) {
+        return;
+    }
+    let mut cluster = Cluster::start(1, "256M");
+    cluster.run(1, &create("a", "256M", &["--uefi", "--mirror=1"]));
+    cluster.run(1, &words("vm start a"));
+    cluster.console_dialog(1, "a", &[("Shell>", "")]);
+    // QEMU has to connect again for its next write.
+    cluster.kill(1);
+    cluster.restart(1);
+    let set = format!("{VARIABLE} -bs -nv =c0ffee\r{VARIABLE}\r");
+    cluster.console_dialog(1, "a", &[("", &set), ("C0 FF EE", "")]);
+    cluster.kill(1);
+    let root = cluster.runtime(1);
+    find(&root, "a").unwrap().unwrap().kill("a").unwrap();
+    std::fs::remove_file(root.uefi_variables("a")).unwrap();
+    cluster.restart(1);
+    wait("the variable is back", || {
+        let file = std::fs::read(root.uefi_variables("a")).ok()?;
+        file.windows(3)
+            .any(|bytes| bytes == b"\xc0\xff\xee")
+            .then_some(())
+    });
 }
 
 #[test]

@@ -66,6 +66,15 @@ fn maintenance_is_refused_while_the_majority_or_an_only_copy_needs_the_node() {
     cluster.refuses(1, &maintain("n3"), "no majority (down or in maintenance: n2)");
     cluster.run(1, &["node", "maintenance", "n2", "--off"]);
 
+    // As when one command is sent to all machines.
+    let nodes = [(1, "n1"), (2, "n2"), (3, "n3")];
+    let requests = nodes.map(|(number, node)| cluster.begin(number, &maintain(node)));
+    let granted = requests.map(|request| request.wait_with_output().unwrap().status.success());
+    assert!(granted.iter().filter(|is_granted| **is_granted).count() <= 1);
+    for (_, node) in nodes {
+        cluster.run(1, &["node", "maintenance", node, "--off"]);
+    }
+
     cluster.run(
         1,
         &["volume", "create", "single", "--size", "4M", "--copies", "1"],

@@ -69,10 +69,15 @@ fn entrance(
     })
 }
 
-/// Confines a process of a VM that has one socket and one directory.
-pub(crate) fn of_vm(command: &mut Command, dir: &VmDir, home: &Path, socket: File) -> io::Result<Entrance> {
+/// Confines a process of a VM that has one directory, and the `passed` descriptors.
+pub(crate) fn of_vm(
+    command: &mut Command,
+    dir: &VmDir,
+    home: &Path,
+    passed: Vec<File>,
+) -> io::Result<Entrance> {
     Ok(Entrance {
-        passed: vec![socket],
+        passed,
         cores: dir.cores,
         ..entrance(command, &[], &[home], false)?
     })

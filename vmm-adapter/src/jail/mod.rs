@@ -202,6 +202,7 @@ impl Jail {
             .into_iter()
             .chain(cdroms)
             .chain(disks)
+            .chain([dir.uefi_socket()])
             .map(|path| (path, 0o660));
         let readable = files::readable(dir).map(|path| (path, 0o640));
         for (path, mode) in writable.chain(readable).filter(|(path, _)| path.exists()) {

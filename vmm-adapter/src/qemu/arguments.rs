@@ -20,8 +20,8 @@ const ADDRESS_MAX: usize = 0x1d;
 const RECONNECT_SECONDS: u32 = 1;
 /// Seconds for which reads of a CD-ROM wait for its server to return. Then they fail until it does.
 pub(crate) const CDROM_WAIT_SECONDS: u32 = 3600;
-/// Seconds for which a SATA disk waits for its server. As with virtio, requests wait for as long as the guest does.
-const SATA_WAIT_SECONDS: u32 = 365 * 24 * 3600;
+/// Seconds for which a SATA disk or a UEFI variable waits for its server. As with virtio, requests wait for as long as the guest does.
+const DISK_WAIT_SECONDS: u32 = 365 * 24 * 3600;
 /// The geometry of every disk above 8 GB. Without it QEMU reads the disk at startup, which the target of a move cannot do.
 const GEOMETRY: &str = "cyls=16383,heads=16,secs=63,bios-chs-trans=lba";
 /// In the id of the drive that a VM without CD-ROMs starts with, this stands for a volume.
@@ -304,7 +304,11 @@ pub(crate) fn arguments(
         let flash =
             |unit: u8, path: &Path| format!("if=pflash,format=raw,unit={unit},file={}", escaped(path));
         option("drive", flash(0, code) + ",readonly=on");
-        option("drive", flash(1, &dir.uefi_variables()));
+        let variables = match spec.boot.variables {
+            Some(_) => format!("if=pflash,unit=1,{}", nbd(&dir.uefi_socket(), DISK_WAIT_SECONDS)),
+            None => flash(1, &dir.uefi_variables()),
+        };
+        option("drive", variables);
     }
     if spec.boot.secure {
         option(
@@ -334,7 +338,7 @@ pub(crate) fn arguments(
         if volume.bus == Bus::Sata {
             let (id, nbd) = (
                 format!("sata{sata_ports}"),
-                nbd(&dir.sata_socket(sata_ports), SATA_WAIT_SECONDS),
+                nbd(&dir.sata_socket(sata_ports), DISK_WAIT_SECONDS),
             );
             option(
                 "drive",

@@ -94,8 +94,12 @@ fn only_one_command_can_lock_a_vm() {
     vm.create_lock().unwrap();
     let held = vm.lock().unwrap();
     assert!(matches!(vm.lock(), Err(VmmError::Busy { .. })));
-    drop(held);
-    vm.lock().unwrap();
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| vm.lock().map(drop));
+        std::thread::sleep(5 * POLL);
+        drop(held);
+        waiting.join().unwrap().unwrap();
+    });
 }
 
 #[test]

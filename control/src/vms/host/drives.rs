@@ -1,4 +1,4 @@
-//! Serves the SATA disks and CD-ROMs of a VM by NBD. Each connection of QEMU gets a worker.
+//! Serves the SATA disks, CD-ROMs and UEFI variables of a VM by NBD. Each connection of QEMU gets a worker.
 //!
 //! Invariants:
 //!
@@ -19,18 +19,27 @@ use anyhow::{Context, Result, bail};
 use unibody_vmm_adapter::find;
 
 use super::node::{Node, lock, volume_of};
+use super::saver::Saver;
 use super::worker;
 
 /// Pause after a failure, and between two looks for an export.
 const PAUSE: Duration = Duration::from_millis(200);
+
+/// What a drive holds.
+pub(super) enum Medium {
+    Cdrom,
+    /// A disk, with the instance of its volume.
+    Disk(u128),
+    /// The local file of the UEFI variables.
+    Flash(Arc<Saver>),
+}
 
 struct Drive {
     node: Arc<Node>,
     vm: String,
     /// The socket of the volume.
     volume: PathBuf,
-    /// The instance of a disk's volume. A CD-ROM has none.
-    instance: Option<u128>,
+    medium: Medium,
     listener: UnixListener,
     /// The present worker ends with this socket.
     worker: Mutex<Option<UnixStream>>,
@@ -55,6 +64,19 @@ impl Drive {
     }
 
     fn serve(&self, client: UnixStream) -> Result<()> {
+        let admit = |socket| {
+            *lock(&self.worker) = Some(socket);
+            self.admit()?;
+            *lock(&self.error) = None;
+            Ok(())
+        };
+        let task = match &self.medium {
+            Medium::Cdrom => "cdrom",
+            Medium::Disk(_) => "disk",
+            Medium::Flash(saver) => {
+                return worker::serve_drive(("flash", saver.file()), client, admit, || saver.save_flash());
+            }
+        };
         // After a refusal QEMU would wait longer each time.
         while self.node.instance(volume_of(&self.volume)).is_none() {
             if self.has_ended.load(Ordering::Relaxed) {
@@ -63,22 +85,21 @@ impl Drive {
             *lock(&self.error) = Some("it is not served on this node".into());
             sleep(PAUSE);
         }
-        worker::serve_drive(&self.volume, self.instance.is_some(), client, |socket| {
-            *lock(&self.worker) = Some(socket);
-            self.admit()?;
-            *lock(&self.error) = None;
-            Ok(())
-        })
+        worker::serve_drive((task, &self.volume), client, admit, || false)
     }
 
     fn admit(&self) -> Result<()> {
+        // The target of a live migration reads the variables before it has their volume.
+        if matches!(self.medium, Medium::Flash(_)) {
+            return Ok(());
+        }
         let (vm, volume) = (&self.vm, volume_of(&self.volume));
         let served = self
             .node
             .instance(volume)
             .filter(|_| !self.has_ended.load(Ordering::Relaxed));
         let served = served.context("its export has ended")?;
-        if self.instance.is_some_and(|instance| instance != served) {
+        if matches!(self.medium, Medium::Disk(instance) if instance != served) {
             self.node.record(
                 vm,
                 format!("volume {volume} may have lost writes of VM {vm}, which is restarted"),
@@ -99,7 +120,7 @@ impl Server {
         vm: &str,
         path: &Path,
         volume: PathBuf,
-        instance: Option<u128>,
+        medium: Medium,
     ) -> Result<Self> {
         // If the old socket cannot be removed, the next line reports that.
         std::fs::remove_file(path).ok();
@@ -110,7 +131,7 @@ impl Server {
             node: Arc::clone(node),
             vm: vm.to_owned(),
             volume,
-            instance,
+            medium,
             listener,
             worker: Mutex::default(),
             has_ended: AtomicBool::new(false),

@@ -15,6 +15,7 @@ mod quiesce;
 mod saver;
 mod services;
 mod silence;
+mod watcher;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};

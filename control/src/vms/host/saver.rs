@@ -1,9 +1,12 @@
-//! Saves the UEFI variables and TPMs of VMs whenever their files have changed. One thread watches all files. A file has a thread of
-//! its own only while it is saved, since that may wait for its volume.
+//! Saves the file with the UEFI variables or the TPM of a VM to its volume.
+//!
+//! Invariant: a guest sees a change complete only when the volume has it. Until then the worker of the flash holds back its answer,
+//! and `swtpm` is stopped.
 
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{Builder, sleep};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,8 +15,10 @@ use unibody_client::variables::{Job, Kind, is_same_lineage};
 use super::node::{Node, lock, volume_of};
 use super::worker;
 
-/// Pause between two looks at the files, and between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+/// How often, and at which interval, a TPM that has replaced its file is expected to have stopped.
+const STOP_LOOKS: (u32, Duration) = (100, Duration::from_micros(200));
 /// Two writes within this time may leave the same time stamp.
 const STAMP_RESOLUTION: Duration = Duration::from_millis(20);
 /// How long the last save is repeated. Meanwhile the VM counts as running, so its volumes cannot be restored or salvaged.
@@ -21,6 +26,17 @@ const LAST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The inode and the time of a file, if it exists.
 pub(super) type Stamp = Option<(u64, SystemTime)>;
+
+/// When a save is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Moment {
+    /// The guest waits for it, so the file does not change.
+    Held,
+    /// The guest runs, or has just ended.
+    Free,
+    /// The guest has ended some time ago, so the volume may have been restored.
+    Late,
+}
 
 enum Failure {
     /// The file is not the VM's present one.
@@ -39,19 +55,49 @@ pub(super) struct Saver {
     error: Mutex<Option<String>>,
     /// The VM is moving off this machine. On the target the file is blank until the guest runs, and must not be saved.
     pub(super) is_source: AtomicBool,
+    /// The guest was told to go on here, so whatever it changes is its present state.
+    pub(super) has_arrived: AtomicBool,
+    /// How often [`Saver::release_tpm`] was called since its thread has last looked.
+    calls: AtomicUsize,
     is_finishing: AtomicBool,
     /// The outcome of the last save.
     last: OnceLock<bool>,
 }
 
 impl Saver {
+    pub(super) fn new(node: &Arc<Node>, vm: &str, job: Job) -> Self {
+        Saver {
+            vm: vm.to_owned(),
+            job,
+            node: Arc::clone(node),
+            saved: Mutex::default(),
+            error: Mutex::default(),
+            is_source: AtomicBool::new(false),
+            has_arrived: AtomicBool::new(false),
+            calls: AtomicUsize::new(0),
+            is_finishing: AtomicBool::new(false),
+            last: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn file(&self) -> &Path {
+        &self.job.file
+    }
+
+    fn runs(&self) -> bool {
+        matches!(self.node.root.running(&self.vm), Ok(Some(_)))
+    }
+
+    fn is_target(&self) -> bool {
+        self.node.is_moving(&self.vm) && !self.is_source.load(Ordering::Relaxed)
+    }
+
     pub(super) fn stamp(&self) -> Stamp {
         let meta = self.job.file.symlink_metadata().ok()?;
         Some((meta.ino(), meta.modified().ok()?))
     }
 
-    /// `is_late`: the guest has ended some time ago, so the volume may have been restored.
-    fn attempt(&self, is_late: bool) -> Result<(), Failure> {
+    fn attempt(&self, moment: Moment) -> Result<(), Failure> {
         let (mut saved, stamp) = (lock(&self.saved), self.stamp());
         if stamp == *saved || self.last.get().is_some() {
             return Ok(());
@@ -62,12 +108,14 @@ impl Saver {
             .get()
             .ok_or_else(|| Failure::Error("the node is starting".into()))?;
         let lineage = volumes.lineage(&self.vm, volume_of(&self.job.volume));
-        if lineage.is_none_or(|lineage| is_late && !is_same_lineage(self.job.run, lineage))
-            || self.node.is_moving(&self.vm) && !self.is_source.load(Ordering::Relaxed)
+        if lineage.is_none_or(|lineage| moment == Moment::Late && !is_same_lineage(self.job.run, lineage))
+            || moment != Moment::Held && self.is_target()
         {
             return Err(Failure::Superseded);
         }
-        sleep(STAMP_RESOLUTION);
+        if moment != Moment::Held {
+            sleep(STAMP_RESOLUTION);
+        }
         let outcome = worker::copy_variables(&self.job).map_err(|error| format!("{error:#}"));
         *lock(&self.error) = match &outcome {
             Ok(true) => None,
@@ -80,9 +128,87 @@ impl Saver {
             .ok_or(Failure::Superseded)
     }
 
+    /// Saves a change that the guest waits for, however long that takes. Returns false if the guest has ended meanwhile.
+    fn save_held(&self) -> bool {
+        // QEMU loads the state of a guest that moves, and the source has saved that.
+        if self.is_target() && !self.has_arrived.load(Ordering::Relaxed) {
+            return true;
+        }
+        while self.runs() && self.last.get().is_none() {
+            if self.attempt(Moment::Held).is_ok() {
+                return true;
+            }
+            sleep(PAUSE);
+        }
+        false
+    }
+
+    /// Saves the UEFI variables for their worker. Returns whether that may answer.
+    pub(super) fn save_flash(&self) -> bool {
+        // The file is written in place, and may have kept its time stamp.
+        *lock(&self.saved) = None;
+        self.save_held()
+    }
+
+    /// Saves the state of a TPM that has stopped or is about to, and resumes it. This has a thread of its own, and only one: a second
+    /// could resume the TPM after its next change.
+    pub(super) fn release_tpm(self: &Arc<Self>) {
+        if self.calls.fetch_add(1, Ordering::AcqRel) > 0 {
+            return;
+        }
+        let saver = Arc::clone(self);
+        let thread = Builder::new().name("saver".into()).spawn(move || {
+            let mut calls = 1;
+            while calls > 0 {
+                saver.resume_when_saved();
+                calls = saver.calls.fetch_sub(calls, Ordering::AcqRel) - calls;
+            }
+        });
+        if thread.is_err() {
+            // The next look tries again.
+            self.calls.store(0, Ordering::Release);
+        }
+    }
+
+    fn resume_when_saved(&self) {
+        let Some(tpm) = self.node.root.tpm_process(&self.vm) else {
+            return;
+        };
+        let (looks, interval) = STOP_LOOKS;
+        let has_stopped = (0..looks).any(|look| {
+            sleep(interval * look.min(1));
+            tpm.is_stopped()
+        });
+        if has_stopped && self.save_held() {
+            // After a failure the next look finds it stopped.
+            tpm.resume().ok();
+        }
+    }
+
+    /// Catches up with what no notification has announced: a TPM that has stopped while the node was down, and the changes of a guest
+    /// that an earlier release has started, which does not wait.
+    pub(super) fn look(self: &Arc<Self>) {
+        let has_stopped = || {
+            self.node
+                .root
+                .tpm_process(&self.vm)
+                .is_some_and(|tpm| tpm.is_stopped())
+        };
+        if self.job.kind == Kind::Tpm && has_stopped() {
+            self.release_tpm();
+        } else if self.saved.try_lock().is_ok_and(|saved| *saved != self.stamp()) && self.runs() {
+            let saver = Arc::clone(self);
+            // Without a thread, the next look tries again.
+            Builder::new()
+                .name("saver".into())
+                .spawn(move || saver.save())
+                .ok();
+        }
+    }
+
     /// Saves the file if it has changed, and waits for that.
     pub(super) fn save(&self) -> Result<(), String> {
-        match self.attempt(false) {
+        match self.attempt(Moment::Free) {
             Err(Failure::Error(why)) => Err(self.describe(&why)),
             _ => Ok(()),
         }
@@ -90,7 +216,7 @@ impl Saver {
 
     /// Like `save`, but a failure becomes an event, since the snapshot is taken anyway.
     pub(super) fn save_for_snapshot(&self) {
-        if let Err(Failure::Error(why)) = self.attempt(false) {
+        if let Err(Failure::Error(why)) = self.attempt(Moment::Free) {
             self.record_gap(&why);
         }
     }
@@ -118,13 +244,14 @@ impl Saver {
         lock(&self.error).as_ref().map(|why| self.describe(why))
     }
 
-    fn save_last(&self, mut is_late: bool) -> bool {
+    fn save_last(&self, is_late: bool) -> bool {
         if self.job.kind == Kind::Tpm {
             self.node.root.end_tpm(&self.vm);
         }
         let end = Instant::now() + LAST_TIMEOUT;
+        let mut moment = if is_late { Moment::Late } else { Moment::Free };
         loop {
-            match self.attempt(std::mem::replace(&mut is_late, true)) {
+            match self.attempt(std::mem::replace(&mut moment, Moment::Late)) {
                 Err(Failure::Error(_)) if Instant::now() < end || self.node.volumes.get().is_none() => {
                     sleep(PAUSE)
                 }
@@ -155,56 +282,5 @@ impl Saver {
     pub(super) fn abandon(&self) {
         let _saved = lock(&self.saved);
         self.last.get_or_init(|| false);
-    }
-}
-
-/// The files that are watched. The thread runs while there are any.
-#[derive(Default)]
-pub(super) struct Savers(Arc<Mutex<Vec<Weak<Saver>>>>);
-
-impl Savers {
-    pub(super) fn add(&self, node: &Arc<Node>, vm: &str, job: Job) -> std::io::Result<Arc<Saver>> {
-        let mut all = lock(&self.0);
-        if all.is_empty() {
-            let all = Arc::clone(&self.0);
-            Builder::new().name("savers".into()).spawn(move || watch(&all))?;
-        }
-        let saver = Arc::new(Saver {
-            vm: vm.to_owned(),
-            job,
-            node: Arc::clone(node),
-            saved: Mutex::default(),
-            error: Mutex::default(),
-            is_source: AtomicBool::new(false),
-            is_finishing: AtomicBool::new(false),
-            last: OnceLock::new(),
-        });
-        all.push(Arc::downgrade(&saver));
-        Ok(saver)
-    }
-}
-
-fn watch(all: &Mutex<Vec<Weak<Saver>>>) {
-    loop {
-        sleep(PAUSE);
-        let watched: Vec<_> = {
-            let mut all = lock(all);
-            all.retain(|saver| saver.strong_count() > 0);
-            if all.is_empty() {
-                return;
-            }
-            all.iter().filter_map(Weak::upgrade).collect()
-        };
-        for saver in watched {
-            if saver.saved.try_lock().is_ok_and(|saved| *saved != saver.stamp())
-                && matches!(saver.node.root.running(&saver.vm), Ok(Some(_)))
-            {
-                // Without a thread, the next look tries again.
-                Builder::new()
-                    .name("saver".into())
-                    .spawn(move || saver.save())
-                    .ok();
-            }
-        }
     }
 }

@@ -1,7 +1,7 @@
 //! What the node does for a VM while it runs: it serves the SATA drives, and saves the UEFI variables and the TPM.
 //!
 //! The VMM outlives the node's process. So `services.json` in the VM's runtime directory tells the next process what to
-//! resume. Until then requests to drives wait, and changed variables stay in their local files.
+//! resume. Until then requests to drives wait, and so do changes of the variables and of the TPM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use unibody_client::variables::{Job, Kind, NO_RUN, Step, is_same_lineage, new_run};
 use unibody_vmm_adapter::{VmSpec, boot_id};
 
-use super::drives::Server;
+use super::drives::{Medium, Server};
 use super::node::{Node, lock, volume_of};
-use super::saver::{Saver, Savers};
+use super::saver::Saver;
+use super::watcher::Savers;
 use super::worker;
 use crate::vm_host::not_served;
 
@@ -141,7 +142,7 @@ impl Services {
             name,
             &self.node.root.cdrom_socket(name, index),
             volume,
-            None,
+            Medium::Cdrom,
         )?;
         vms.get_mut(name).context("the VM has ended")?.drives.push(server);
         Ok(index)
@@ -205,6 +206,15 @@ impl Services {
         self.savers(name)
             .iter()
             .for_each(|saver| saver.is_source.store(is_source, Ordering::Relaxed));
+    }
+
+    /// The guest of a live migration is about to go on here.
+    pub(super) fn set_arrived(&self, name: &str) {
+        // The next listing reports a failure.
+        self.resume(name).ok();
+        self.savers(name)
+            .iter()
+            .for_each(|saver| saver.has_arrived.store(true, Ordering::Relaxed));
     }
 
     /// A drive that is not served, or a file that is not saved.
@@ -329,7 +339,7 @@ impl Services {
                 name,
                 &node.root.cdrom_socket(name, index),
                 volume,
-                None,
+                Medium::Cdrom,
             )?);
         }
         for (index, (volume, instance)) in plan.disks.into_iter().enumerate() {
@@ -338,15 +348,21 @@ impl Services {
                 name,
                 &node.root.sata_socket(name, index),
                 volume,
-                Some(instance),
+                Medium::Disk(instance),
             )?);
         }
         for (kind, kept) in [(Kind::Uefi, plan.variables), (Kind::Tpm, plan.tpm)] {
-            let saver = kept.map(|kept| {
-                self.savers
-                    .add(node, name, self.job(name, kind, kept, Step::Save))
-            });
-            threads.savers.extend(saver.transpose()?);
+            let Some(kept) = kept else { continue };
+            let job = self.job(name, kind, kept, Step::Save);
+            let volume = job.volume.clone();
+            let saver = self.savers.add(node, name, job)?;
+            if kind == Kind::Uefi {
+                let (socket, flash) = (node.root.uefi_socket(name), Medium::Flash(Arc::clone(&saver)));
+                threads
+                    .drives
+                    .push(Server::start(node, name, &socket, volume, flash)?);
+            }
+            threads.savers.push(saver);
         }
         Ok(threads)
     }

@@ -15,29 +15,31 @@ use unibody_client::child;
 use unibody_client::variables::Job;
 use unibody_vmm_adapter::VolumeSpec;
 
-/// Serves one connection of QEMU to a drive, and returns when it has ended. `admit` is called when the worker has connected to the
-/// volume. It gets the socket with which the worker ends. Only a failure before that is an error.
+/// Serves one connection of QEMU by the worker for `task`, and returns when it has ended. `admit` is called when the worker has opened
+/// its `source`. It gets the socket with which the worker ends. Only a failure before that is an error. Then each byte from the
+/// worker is answered when `save` has succeeded.
 pub(super) fn serve_drive(
-    volume: &Path,
-    is_disk: bool,
+    (task, source): (&str, &Path),
     client: UnixStream,
     admit: impl FnOnce(UnixStream) -> Result<()>,
+    save: impl Fn() -> bool,
 ) -> Result<()> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let child = spawn(
-        if is_disk { "disk" } else { "cdrom" },
-        volume.as_os_str(),
+        task,
+        source.as_os_str(),
         OwnedFd::from(theirs).into(),
         OwnedFd::from(client).into(),
     )?;
     let has_connected = ours.read_exact(&mut [0]).is_ok();
     let admitted = has_connected.then(|| admit(ours.try_clone()?).and_then(|()| Ok(ours.write_all(&[0])?)));
-    if !matches!(admitted, Some(Ok(()))) {
-        ours.shutdown(std::net::Shutdown::Both).ok();
+    if matches!(admitted, Some(Ok(()))) {
+        while ours.read_exact(&mut [0]).is_ok() && save() && ours.write_all(&[0]).is_ok() {}
     }
+    ours.shutdown(std::net::Shutdown::Both).ok();
     let error = child::error_of(&child.wait_with_output()?);
     if let (Some(Ok(())), Some(why)) = (&admitted, &error) {
-        tracing::warn!("the worker for {} has ended: {why}", volume.display());
+        tracing::warn!("the worker for {} has ended: {why}", source.display());
     }
     admitted.unwrap_or_else(|| bail!(error.unwrap_or_default()))
 }

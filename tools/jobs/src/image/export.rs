@@ -194,6 +194,7 @@ impl ServeNbd {
         };
         let offer = Offer {
             writes_through: false,
+            is_plain: false,
             name: self.name.clone(),
             size: volume.capacity(),
             writable: self.writable,

@@ -242,6 +242,7 @@ fn convert(
     let stage = if source.is_some() { "export" } else { "import" };
     let offer = Offer {
         writes_through: false,
+        is_plain: false,
         name: String::new(),
         size: volume.capacity(),
         writable: source.is_none(),

@@ -24,6 +24,8 @@ pub(crate) struct Offer {
     pub(crate) writable: bool,
     /// Each change is flushed before its reply.
     pub(crate) writes_through: bool,
+    /// The client may only read and write. It sends no flushes, which could wait for a server that is down.
+    pub(crate) is_plain: bool,
     /// Whether block status is found by reading where there may be data. That only slows down a client that reads it anyway.
     pub(crate) probes: bool,
     pub(crate) allocation: Allocation,
@@ -43,6 +45,7 @@ impl Offer {
             size,
             writable: false,
             writes_through: false,
+            is_plain: false,
             probes: false,
             allocation: Allocation::default(),
         }
@@ -61,13 +64,11 @@ impl Offer {
         const FUA: u16 = 8;
         const TRIM: u16 = 32;
         const ZEROES: u16 = 64;
-        HAS_FLAGS
-            | FLUSH
-            | if self.writable {
-                FUA | TRIM | ZEROES
-            } else {
-                READ_ONLY
-            }
+        match (self.writable, self.is_plain) {
+            (true, true) => HAS_FLAGS,
+            (true, false) => HAS_FLAGS | FLUSH | FUA | TRIM | ZEROES,
+            (false, _) => HAS_FLAGS | FLUSH | READ_ONLY,
+        }
     }
 }
 
@@ -270,6 +271,7 @@ mod tests {
     fn greeted(sent: &[u8]) -> (io::Result<Option<Negotiated>>, Vec<u8>) {
         let offer = Offer {
             writes_through: false,
+            is_plain: false,
             name: "web1".into(),
             size: 1 << 30,
             writable: false,

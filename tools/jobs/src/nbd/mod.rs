@@ -7,6 +7,7 @@
 //! by reading.
 
 mod handshake;
+mod in_turn;
 mod reply;
 mod session;
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use handshake::Negotiated;
 pub(crate) use handshake::Offer;
-use reply::Reply;
+pub(crate) use in_turn::{serve_flash, serve_reads};
 use session::Session;
 
 use crate::caller::{Caller, NOTICED};
@@ -250,36 +251,4 @@ pub(super) fn serve_all(
         }
         outcome
     })
-}
-
-/// Serves one connection to a read-only disk that is no volume. `read` fills a buffer from an offset, and says whether it could.
-pub(super) fn serve_reads(
-    stream: &UnixStream,
-    size: u64,
-    caller: &Caller,
-    mut read: impl FnMut(u64, &mut [u8]) -> bool,
-) -> io::Result<()> {
-    let (mut stream, offer) = (Peer::new(stream, caller)?, Offer::read_only(size));
-    let Some(negotiated) = handshake::greet(&mut stream, &offer)? else {
-        return Ok(());
-    };
-    while let Some(request) = Request::receive(&mut stream)? {
-        let reply = Reply {
-            cookie: request.cookie,
-            structured: negotiated.structured,
-        };
-        match (request.kind, request.check(&offer, negotiated)) {
-            (Kind::Disconnect | Kind::Write, _) => break,
-            (Kind::BlockStatus, 0) => reply.range(&mut stream, request.len, true)?,
-            (Kind::Read, 0) => {
-                let mut data = vec![0; request.len as usize];
-                match read(request.at, &mut data) {
-                    true => reply.data(&mut stream, request.at, &data)?,
-                    false => reply.status(&mut stream, EIO)?,
-                }
-            }
-            (_, error) => reply.status(&mut stream, error)?,
-        }
-    }
-    Ok(())
 }

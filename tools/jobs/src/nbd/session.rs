@@ -306,9 +306,10 @@ impl<'a> Session<'a> {
         self.spins += 1;
         if self.spins > SPINS {
             std::thread::sleep(NAP);
-            // QEMU would repeat the request for ever, so a drive waits until the volume gives it up.
-            self.volume
-                .in_time(self.moved + TIMEOUT * if self.offer.writes_through { 3 } else { 1 })?;
+            // The drive of a guest waits for as long as its volume does.
+            if !self.offer.writes_through {
+                self.volume.in_time(self.moved + TIMEOUT)?;
+            }
         }
         Ok(())
     }
