@@ -33,7 +33,7 @@ pub use disaster::rot;
 pub use full::{FullDisk, parse_data_size};
 pub use job::{Job, JobReport, yielding_on_core_1};
 pub use loop_device::{DeviceCounts, LoopDevice};
-pub use machine::{can_run, core_flag, fake_clock, free_address, skip, tool};
+pub use machine::{can_run, core_flag, fake_clock, free_address, skip, slow_sync, tool};
 pub use metered::{Cost, Metered};
 pub use node::Node;
 pub use process::{Owned, run};

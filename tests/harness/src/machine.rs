@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context, Result};
@@ -64,4 +65,18 @@ pub fn fake_clock(clock: &str) -> Result<[(&'static str, String); 2]> {
     const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
     std::fs::metadata(LIBRARY).context("install the Debian package libfaketime")?;
     Ok([("LD_PRELOAD", LIBRARY.into()), ("FAKETIME", clock.into())])
+}
+
+/// The variables that give a node a system disk whose writes take `milliseconds` longer while the file `switch` exists.
+pub fn slow_sync(switch: &str, milliseconds: u32) -> [(&'static str, String); 3] {
+    let (source, library) = (format!("{switch}.c"), format!("{switch}.so"));
+    if !std::fs::exists(&library).unwrap() {
+        std::fs::write(&source, include_str!("slow_sync.c")).unwrap();
+        crate::stdout(Command::new("cc").args(["-shared", "-fPIC", &source, "-o", &library]));
+    }
+    [
+        ("LD_PRELOAD", library),
+        ("SLOW_SYNC", switch.into()),
+        ("SLOW_SYNC_MS", milliseconds.to_string()),
+    ]
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use unibody_harness::{Owned, each};
+use unibody_harness::{Owned, each, slow_sync};
 use unibody_vmm_adapter::VmmKind;
 
 use crate::vms::common::{Cluster, can_run, vm, volume, wait};
@@ -45,6 +45,37 @@ fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
         cluster.vmm(3, "web").filter(|new| *new != old)
     });
     assert_eq!(volume(&cluster.status(1), "web")["owner"], "n3");
+}
+
+#[test]
+fn a_node_that_answers_but_gets_no_lease_is_named_and_loses_its_vm() {
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    let mut cluster = Cluster::start(3, "256M");
+    let switch = cluster.str("slow");
+    cluster.environment = Vec::from(slow_sync(&switch, 600_000).map(|(key, value)| (key, &*value.leak())));
+    cluster.kill(3);
+    cluster.restart(3);
+    cluster.wait_whole(1);
+    cluster.create_volume("web");
+    let definition = cluster.definition("web", "64M");
+    cluster.run(1, &["vm", "start", &definition, "--vmm", "qemu", "--on", "n3"]);
+    assert_eq!(cluster.guest_says("web"), "wrote");
+
+    File::create(&switch).unwrap();
+    cluster.run(1, &["volume", "limit", "web", "--iops", "100000"]);
+    cluster.wait(1, "the node is named", |status| {
+        status.to_string().contains("n3 gets no lease")
+    });
+    wait("the VM runs elsewhere", || {
+        cluster.vmm(1, "web").or_else(|| cluster.vmm(2, "web"))
+    });
+    std::fs::remove_file(switch).unwrap();
+    wait("its old process has ended", || {
+        cluster.vmm(3, "web").is_none().then_some(())
+    });
+    cluster.wait_whole(1);
 }
 
 #[test]

@@ -278,6 +278,7 @@ pub(crate) const SUITES: &[Suite] = &[
             "unibody-tools::program vms::balance::",
             "unibody-tools::program vms::chores::a_backup_that_lacks",
             "unibody-tools::program vms::chores::a_restore_that_would_fill",
+            "unibody-tools::program vms::hosting::a_node_that_answers",
             "unibody-tools::program vms::hosting::a_vm_without_ha",
             "unibody-tools::program web::alerts::a_node_without",
         ],

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use unibody_harness::{Signal, each, fake_clock};
+use unibody_harness::{Signal, each, fake_clock, slow_sync};
 
 use super::nodes::any_server;
 use super::{linger, meanwhile, until_served};
@@ -18,12 +18,8 @@ fn restart_with(w: &mut World, node: &str, environment: &[(&str, String)]) {
 
 /// Each write of one node's control state takes longer than a heartbeat.
 pub(super) fn slow_system_disk(w: &mut World) -> Outcome {
-    let (node, library, switch) = (any_server(w), w.site.path("slow_sync.so"), w.site.path("slow"));
-    fs::write(w.site.path("slow_sync.c"), include_str!("../slow_sync.c")).unwrap();
-    if !fs::exists(&library).unwrap() {
-        w.site.files("cc -shared -fPIC slow_sync.c -o slow_sync.so");
-    }
-    restart_with(w, &node, &[("LD_PRELOAD", library), ("SLOW_SYNC", switch)]);
+    let (node, environment) = (any_server(w), slow_sync(&w.site.path("slow"), 400));
+    restart_with(w, &node, &environment);
     w.site.files("touch slow");
     meanwhile(w);
     w.site.files("rm slow");
