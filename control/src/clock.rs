@@ -3,10 +3,12 @@
 //! A bad time server or a dead battery can set a clock to any time. What is kept until a time must outlast that, so it is judged by a
 //! [`Time`]: the clocks of the other nodes outvote this one, and the machine's uptime exposes a jump.
 
+use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use rustix::time::{ClockId, clock_gettime};
+use unibody_state::NodeId;
 
 /// Clocks that differ by no more than this agree, seconds.
 const TOLERANCE: u64 = 60;
@@ -62,10 +64,20 @@ pub(crate) struct Time {
 }
 
 impl Time {
-    /// `others`: by how much the clock of each other node is ahead of this one.
-    pub(crate) fn now(others: &[i64]) -> Self {
+    /// By this node's clock alone.
+    pub(crate) fn now() -> Self {
         let mut watch = WATCH.lock().unwrap_or_else(PoisonError::into_inner);
-        watch.judge(Reading::now(), others)
+        watch.judge(Reading::now(), &[])
+    }
+
+    /// By all clocks. `others` has each other node, and the time that it has just reported, if it has.
+    pub(crate) fn among(others: &[(NodeId, Option<u64>)]) -> Self {
+        let (mut watch, now) = (
+            WATCH.lock().unwrap_or_else(PoisonError::into_inner),
+            Reading::now(),
+        );
+        let ahead = watch.hear(now, others);
+        watch.judge(now, &ahead)
     }
 
     /// A time that is beyond doubt.
@@ -101,6 +113,8 @@ struct Watch {
     trusted: Reading,
     /// The first reading after the last jump, while the clock has not returned.
     jumped: Option<Reading>,
+    /// What the clock of each other node has last shown. It still counts while that node is silent.
+    heard: BTreeMap<NodeId, Reading>,
 }
 
 impl Watch {
@@ -109,7 +123,19 @@ impl Watch {
             start,
             trusted: start,
             jumped: None,
+            heard: BTreeMap::new(),
         }
+    }
+
+    /// Notes the times that nodes have reported. Returns by how much each known clock is ahead of this one.
+    fn hear(&mut self, now: Reading, others: &[(NodeId, Option<u64>)]) -> Vec<i64> {
+        let latest = |&(node, reported): &(NodeId, Option<u64>)| {
+            let reading = reported.map(|wall| Reading { wall, ..now });
+            Some((node, reading.or(self.heard.get(&node).copied())?))
+        };
+        self.heard = others.iter().filter_map(latest).collect();
+        let ahead = |heard: &Reading| heard.continued(now).cast_signed() - now.wall.cast_signed();
+        self.heard.values().map(ahead).collect()
     }
 
     /// What the wall clock should show.
@@ -157,14 +183,9 @@ fn medians(others: &[i64]) -> (i64, i64) {
     (all[(all.len() - 1) / 2], all[all.len() / 2])
 }
 
-/// By how much a clock that another node has just reported is ahead of this one.
-pub(crate) fn ahead(reported: u64) -> i64 {
-    reported.cast_signed() - now().cast_signed()
-}
-
 /// The notice that this node's clock has jumped.
 pub(crate) fn jump_notice() -> Option<String> {
-    let time = Time::now(&[]);
+    let time = Time::now();
     let jump = time.latest - time.earliest;
     (jump > 0).then(|| {
         format!(
@@ -229,6 +250,18 @@ mod tests {
         assert_eq!(time.sure(), Some(reading(5, YEAR).wall));
         let notices = [0, 500].map(|own| difference_notice(own, &[0, 3, 500]).is_some());
         assert_eq!(notices, [false, true]);
+    }
+
+    #[test]
+    fn a_node_outvotes_a_wrong_clock_while_it_is_silent_and_until_it_is_removed() {
+        let mut watch = Watch::new(reading(0, YEAR));
+        let mut earliest = |uptime, others: &[_]| {
+            let ahead = watch.hear(reading(uptime, YEAR), others);
+            watch.judge(reading(uptime, YEAR), &ahead).earliest
+        };
+        assert_eq!(earliest(5, &[(NodeId(2), Some(START + 5))]), START + 5);
+        assert_eq!(earliest(9000, &[(NodeId(2), None)]), START + 9000);
+        assert_eq!(earliest(9001, &[]), reading(9001, YEAR).wall);
     }
 
     #[test]

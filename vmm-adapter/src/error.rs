@@ -188,6 +188,11 @@ impl VmmError {
         move |source| VmmError::Io { what, path, source }
     }
 
+    /// Whether the VMM has not answered in time. QEMU does not while its guest waits for a SATA disk or a UEFI variable.
+    pub fn is_silence(&self) -> bool {
+        matches!(self, VmmError::NoAnswer { .. })
+    }
+
     pub(crate) fn volume(volume: impl Into<String>, problem: impl Into<String>) -> Self {
         let (volume, problem) = (volume.into(), problem.into());
         VmmError::Volume { volume, problem }

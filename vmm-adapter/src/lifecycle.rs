@@ -202,8 +202,9 @@ pub(crate) fn stop(
     let left = || deadline.saturating_duration_since(Instant::now());
     let mut was_asked = false;
     let failure = loop {
-        // A guest that has been asked once keeps its time, although its VMM misses a repetition.
-        let asked = ask(&dir).or_else(|error| if was_asked { Ok(()) } else { Err(error) });
+        // A guest that has been asked once keeps its time, although its VMM misses a repetition. So does one that waits.
+        let may_go_on = |error: &VmmError| was_asked || error.is_silence();
+        let asked = ask(&dir).or_else(|error| if may_go_on(&error) { Ok(()) } else { Err(error) });
         was_asked = true;
         match asked {
             Ok(()) if process.wait(timeout.lasting(left().min(ASK_INTERVAL))) => {

@@ -61,10 +61,12 @@ pub enum Cause {
     AtLimit,
     /// The node's version does not know the request.
     UnknownRequest,
+    /// A guest has not released a volume yet.
+    NotReleased,
 }
 
 /// Nodes up to version 0.4.0 send no cause, and the control socket has no key for one. Their answers have these fixed phrases.
-const RELEASED_PHRASES: [(&str, Cause); 6] = [
+const RELEASED_PHRASES: [(&str, Cause); 8] = [
     (" is not served on this node", Cause::NotServed),
     (
         "a volume is being attached or detached: try again",
@@ -74,6 +76,8 @@ const RELEASED_PHRASES: [(&str, Cause); 6] = [
     ("unknown variant", Cause::UnknownRequest),
     ("unknown field `unfinished`", Cause::UnknownRequest),
     ("unknown field `hold`", Cause::UnknownRequest),
+    ("unknown field `force`", Cause::UnknownRequest),
+    ("can not be taken back", Cause::NotReleased),
 ];
 
 impl Cause {
@@ -86,6 +90,7 @@ impl Cause {
             Cause::NotServed => "not-served",
             Cause::AtLimit => "at-limit",
             Cause::UnknownRequest => "unknown-request",
+            Cause::NotReleased => "not-released",
         }
     }
 

@@ -64,7 +64,7 @@ pub enum Action {
 pub struct NewSnapshot {
     /// Its name.
     pub name: String,
-    /// Delete it after so many seconds, or sooner if a disk is nearly full.
+    /// Delete it after so many seconds.
     #[serde(default)]
     pub seconds: Option<u32>,
 }

@@ -348,7 +348,7 @@ impl Agent {
         notices.extend(crate::volumes::verify::notices(state, self.context.me));
         notices.extend(crate::clock::jump_notice());
         NodeStatus {
-            time: crate::clock::Time::now(&[]).sure(),
+            time: crate::clock::Time::now().sure(),
             disks: self.disks.status(state, shards),
             volumes,
             reactors: shards.iter().map(status::reactor_status).collect(),

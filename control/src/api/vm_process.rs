@@ -132,7 +132,10 @@ async fn apply_to_process(api: &Api, name: &str, what: &VmAct) -> Result<bool, F
                 _ => break,
             }
         }
-        let is_done = applied.map_err(conflict)? != true;
+        let is_done = match applied {
+            Err(why) if why.cause == Some(Cause::NotReleased) => false,
+            other => other.map(|_| true).map_err(conflict)?,
+        };
         let (view, _) = api.view().await;
         if view.state.vm(name)?.epoch == epoch {
             return Ok(is_done);

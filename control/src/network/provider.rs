@@ -51,6 +51,7 @@ pub(super) fn surroundings(
     Surroundings {
         subnets: storage::subnets(owner, links, &machine::uplinks(), &nodes),
         shares: storage::nfs_servers(&mounts, repositories.map(|one| &*one.location)),
+        containers: storage::bridges_of_docker(links),
         connections_max: machine::connections_max(),
         nodes,
         web: web.values().flatten().copied().collect(),

@@ -35,6 +35,8 @@ pub(super) struct Surroundings {
     pub(super) subnets: Vec<NodeSubnet>,
     /// The NFS servers of the repositories that it has mounted.
     pub(super) shares: BTreeSet<Ipv4Addr>,
+    /// Its bridges of Docker. The rules that let guests pass Docker's chains would also lead to the containers.
+    pub(super) containers: Vec<String>,
     /// How many connections it can track, for its guests and for itself.
     pub(super) connections_max: u32,
 }
@@ -138,6 +140,8 @@ pub(super) fn nat(key: Key, nat: &Nat, around: &Surroundings) -> String {
         storage.extend(subnets.map(|subnet| format!("ip daddr {subnet} drop\n")));
         let nfs = |server| format!("ip daddr {server} meta l4proto {{ tcp, udp }} th dport {NFS} drop\n");
         storage.extend(around.shares.iter().map(nfs));
+        let unpublished = |bridge| format!("oifname \"{bridge}\" ct status & dnat == 0 drop\n");
+        storage.extend(around.containers.iter().map(unpublished));
     }
     let of_guest = around.connections_of_guest();
     // A guest that may use any address is bound only by a limit on its whole network.

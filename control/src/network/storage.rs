@@ -77,6 +77,15 @@ pub(super) fn subnets(
     found
 }
 
+/// The bridges with the names that Docker chooses.
+pub(super) fn bridges_of_docker(links: &Links) -> Vec<String> {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let names = links.0.iter().map(|link| link.name.clone());
+    names
+        .filter(|name| name == "docker0" || name.strip_prefix("br-").is_some_and(is_id))
+        .collect()
+}
+
 /// The servers of the NFS mounts that hold one of these directories. `mounts` is the text of `/proc/self/mounts`.
 pub(super) fn nfs_servers<'a>(
     mounts: &str,

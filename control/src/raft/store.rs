@@ -438,7 +438,7 @@ impl Store {
         self.with(|db| {
             let mut write = db.begin_write()?;
             let done = act(&mut write)?;
-            write.commit()?;
+            self.slow_writes.watch(|| write.commit())?;
             Ok(done)
         })
     }

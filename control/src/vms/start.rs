@@ -47,7 +47,11 @@ pub(super) fn start(
         Err(Refused::Overtaken { .. }) => return Ok(()),
         Err(refused) => return Err(refused.to_string()),
     };
-    host.start(&definition, sockets, &nics, vm.generation)?;
+    if let Err(why) = host.start(&definition, sockets, &nics, vm.generation) {
+        // The user data is still due. A refusal means that the VM has another definition by now.
+        describe(context, name, &vm.spec, (&definition, &vm.spec.definition)).ok();
+        return Err(why);
+    }
     record_placement(&context.state_dir, name, vm.epoch)
 }
 
@@ -56,12 +60,20 @@ fn record_start(context: &Context, name: &str, spec: &VmSpec) -> Result<String, 
     let Some(definition) = Definition::at_start(&spec.definition) else {
         return Ok(spec.definition.clone());
     };
-    context.commit(Command::DescribeVm {
-        name: name.to_owned(),
-        of: Some(DefinitionDigest::of(&spec.definition)),
-        definition: definition.clone(),
-        memory: spec.memory,
-        volumes: spec.volumes.clone(),
-    })?;
+    describe(context, name, spec, (&spec.definition, &definition))?;
     Ok(definition)
+}
+
+/// Replaces the definition `old` of a VM, unless `new` is the same.
+fn describe(context: &Context, name: &str, spec: &VmSpec, (old, new): (&str, &str)) -> Result<(), Refused> {
+    if old != new {
+        context.commit(Command::DescribeVm {
+            name: name.to_owned(),
+            of: Some(DefinitionDigest::of(old)),
+            definition: new.to_owned(),
+            memory: spec.memory,
+            volumes: spec.volumes.clone(),
+        })?;
+    }
+    Ok(())
 }

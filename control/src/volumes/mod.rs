@@ -59,7 +59,7 @@ pub(crate) trait AnyNode {
     fn fills(&self, state: &Arc<State>) -> Vec<(Disk, u64)>;
     /// The present time, by the clocks of all nodes that answer.
     fn time(&self, _: &Arc<State>) -> Time {
-        Time::now(&[])
+        Time::now()
     }
     /// The answer of each node that has replicas of the volume; `None` for one that does not answer.
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>>;

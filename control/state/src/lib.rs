@@ -60,7 +60,7 @@ pub use nodes::{ADDRESSES_MAX, NODES_MAX, Node, check_domain};
 pub use recovery::backups::{
     ANCESTRY_ID_DIGITS, Ancestry, BACKUP_ERROR_BYTES_MAX, BACKUP_PREFIX, BRANCHES_MAX, BackupCommand,
     BackupJob, BackupRepository, BackupRule, BackupRun, BackupSchedule, Backups, Findings, Place, Retention,
-    Timing, Track, Tracking,
+    Timing, Track, Tracking, is_of_backup,
 };
 pub use recovery::damage::{DAMAGED_MAX, why_unfinished};
 pub use recovery::delta::Delta;

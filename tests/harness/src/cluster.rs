@@ -39,6 +39,8 @@ pub struct Plan {
     pub flags: Vec<String>,
     /// The program, if it is not the one under test. A restarted node runs that.
     pub program: Option<PathBuf>,
+    /// That program speaks no TLS.
+    pub lacks_tls: bool,
 }
 
 impl Plan {
@@ -51,6 +53,7 @@ impl Plan {
             disk: "1G",
             flags: flags.iter().map(ToString::to_string).collect(),
             program: None,
+            lacks_tls: false,
         }
     }
 
@@ -70,9 +73,17 @@ impl Plan {
             nodes: Vec::new(),
             stopped: None,
             clients: Mutex::default(),
+            plain: BTreeMap::new(),
             environment: Vec::new(),
         };
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
+        if cluster.plan.lacks_tls {
+            let plain = |node| {
+                let (address, token) = cluster.api(node).unwrap();
+                (node, (format!("http://{address}"), token))
+            };
+            cluster.plain = (1..=nodes).map(plain).collect();
+        }
         wait_slowly(TIMEOUT, "disks, voters and the format are ready", || {
             let status = cluster.try_status(1)?;
             let count = |kind: &str, key: &str, value: &str| {
@@ -99,6 +110,8 @@ pub struct Cluster {
     stopped: Option<usize>,
     /// The connections of [`Cluster::poll_status`], by node.
     clients: Mutex<BTreeMap<usize, Client>>,
+    /// The address and the token of each node that still runs a program without TLS.
+    plain: BTreeMap<usize, (String, String)>,
     /// Environment variables for nodes that are restarted.
     pub environment: Vec<(&'static str, &'static str)>,
 }
@@ -202,7 +215,18 @@ impl Cluster {
             .args(arguments)
             .env("UNIBODY_NODE", self.home(node))
             .stdin(Stdio::null());
+        if let Some((address, token)) = self.plain.get(&node) {
+            command.env("UNIBODY_API", address).env("UNIBODY_TOKEN", token);
+        }
         command
+    }
+
+    /// The address and the token of a node's API.
+    fn api(&self, node: usize) -> Option<(String, String)> {
+        self.plain.get(&node).cloned().or_else(|| {
+            let token = self.try_run(node, &["node", "token", "--api", "--dir", &self.home(node)]);
+            Some((self.setting(node, "address"), token.ok()?.trim().to_owned()))
+        })
     }
 
     /// Runs a command for this node, which has to succeed. Returns its output.
@@ -313,10 +337,8 @@ impl Cluster {
         let kept = self.clients.lock().unwrap().remove(&node);
         // The node may have restarted, or have another address or token by now.
         kept.and_then(ask).or_else(|| {
-            let token = self
-                .try_run(node, &["node", "token", "--api", "--dir", &self.home(node)])
-                .ok()?;
-            ask(Client::new(&self.setting(node, "address"), token.trim()))
+            let (address, token) = self.api(node)?;
+            ask(Client::new(&address, &token))
         })
     }
 
@@ -446,6 +468,7 @@ impl Cluster {
 
     /// The same with another program.
     pub fn restart_with(&mut self, node: usize, program: &std::path::Path) {
+        self.plain.remove(&node);
         let mut command = self.daemon(node, program);
         self.nodes[node - 1] = Some(Owned::ready(command.args(["run", "--dir", &self.home(node)])));
     }

@@ -208,11 +208,12 @@ impl Client {
 
     /// Waits for `count` requests. Fails if one of them has failed.
     pub fn finish(&mut self, count: usize) -> Result<()> {
-        let end = Instant::now() + TIMEOUT;
-        let (mut left, mut failed) = (count, 0);
-        while left > 0 {
-            left -= self.poll(|_, result| failed += usize::from(result < 0))?;
-            self.in_time(end)?;
+        let (mut done, mut failed) = (0, 0);
+        while done < count {
+            self.wait(|_, result| {
+                done += 1;
+                failed += usize::from(result < 0);
+            })?;
         }
         if failed > 0 {
             bail!(

@@ -65,7 +65,7 @@ enum NetworkCommand {
             value_name = "[NODE:]INTERFACE"
         )]
         on: Vec<String>,
-        /// Whether a guest can send only from its own MAC and addresses. Turn it off for guests that route.
+        /// Whether a guest is bound to its own MAC, and to its addresses where the cluster knows them. Turn it off for guests that route.
         #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on"])]
         strict: Option<String>,
         /// Whether the guests of a NAT network reach the nodes' storage network, and the NFS of repositories.

@@ -1,10 +1,12 @@
 //! The commands of `unibody node` that concern a node's VMs: `maintenance`, `memory` and `fail-over`.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use serde_json::json;
-use unibody_client::api::{FailOver, Maintenance};
+use unibody_client::Client;
+use unibody_client::api::{Cause, ClusterStatus, FailOver, Maintenance};
 use unibody_client::text::size;
+use unibody_state::FORMAT_WITH_SAFE_DEFAULTS;
 
 use super::drain::{find_node, wait_empty};
 use crate::flags::node::NodeArgs;
@@ -100,11 +102,11 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
                 live_only,
                 force,
             };
-            client.set_maintenance(&name, &request)?;
+            set_maintenance(&client, &name, &request)?;
             if wait {
                 wait_empty(&client, &name, true, out)?;
                 // A reboot follows, and the cluster may have come to need the node meanwhile.
-                client.set_maintenance(&name, &request)?;
+                set_maintenance(&client, &name, &request)?;
             }
             let end = format!("`unibody node maintenance {name} --off` ends the maintenance");
             let text = match (off, wait) {
@@ -157,6 +159,46 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             out.done(&text, &json!({ "node": name, "vms": vms }))
         }
     }
+}
+
+/// A rolling upgrade empties each node through the API of the last release, which checks nothing and knows no `force`.
+fn set_maintenance(client: &Client, name: &str, request: &Maintenance) -> Result<()> {
+    if request.on && !request.force {
+        let status = client.status()?;
+        if status.format < FORMAT_WITH_SAFE_DEFAULTS {
+            check_in_upgrade(&status, name)?;
+        }
+    }
+    match client.set_maintenance(name, request) {
+        Err(why) if Cause::of(&why) == Some(Cause::UnknownRequest) => client.set_maintenance(
+            name,
+            &Maintenance {
+                force: false,
+                ..*request
+            },
+        ),
+        outcome => outcome,
+    }
+}
+
+/// Refuses a node that the majority needs, or that may have an only copy.
+fn check_in_upgrade(status: &ClusterStatus, name: &str) -> Result<()> {
+    const WAY_OUT: &str = "Mend that first, or add --force if guests may wait for the node";
+    let id = find_node(status, name)?.id;
+    let voters = (status.nodes.iter()).filter(|node| matches!(&*node.role, "leader" | "voter"));
+    let staying = (voters.clone()).filter(|node| node.alive && !node.maintenance && node.id != id);
+    ensure!(
+        2 * staying.count() > voters.count(),
+        "node {name} must not go down now: without it the cluster has no majority. {WAY_OUT}"
+    );
+    for volume in status.volumes.iter().map(|volume| &volume.volume) {
+        ensure!(
+            volume.mirror > 1 && volume.in_sync >= volume.replicas && volume.chunks_with_one_copy.is_none(),
+            "node {name} must not go down now: it may have the only current copy of data of volume {}. {WAY_OUT}",
+            volume.name
+        );
+    }
+    Ok(())
 }
 
 /// The default memory for VMs on a machine whose disks each have a cache of `cache_bytes`, bytes.

@@ -35,7 +35,7 @@ enum SnapshotCommand {
         name: String,
         /// The name of the snapshot [default: the date and time].
         snapshot: Option<String>,
-        /// Delete it after this time, such as 12h or 7d, or sooner if a disk is nearly full.
+        /// Delete it after this time, such as 12h or 7d.
         #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds)]
         seconds: Option<u32>,
     },

@@ -174,7 +174,7 @@ pub(crate) struct CreateArgs {
     /// Import the image even if it seems to be cut off, in use, or older than a snapshot beside it.
     #[arg(long, requires = "from")]
     force: bool,
-    /// Number of copies of all data, 1 to 3 [default: 2, or the cluster's code].
+    /// Number of copies of all data, 1 to 3 [default: see `cluster show`].
     #[arg(long = "copies", alias = "mirror", value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]

@@ -40,7 +40,7 @@ pub(crate) struct NodeArgs {
         value_name = "DIR"
     )]
     node_dir: Option<PathBuf>,
-    /// The address of any node of a cluster, HOST:PORT. With https:// in front, a node without TLS is refused.
+    /// The address of any node of a cluster, HOST:PORT. TLS is used unless `http://` is in front.
     /// UNIBODY_TOKEN must have the API token, or one of `unibody token create` [env: UNIBODY_API].
     #[arg(
         long,

@@ -9,6 +9,9 @@ use super::wait_until;
 /// The machines without a node: a NAS in the storage network, and a computer in the LAN.
 const NAS: usize = 2;
 const OFFICE: usize = 3;
+/// A container of the node.
+const CONTAINER: usize = 4;
+const IN_CONTAINER: &str = "198.51.100.2";
 const IN_OFFICE: &str = "192.0.2.9";
 
 /// Connects the node to a LAN too, which has its default route. The other machines route through the node.
@@ -31,6 +34,28 @@ fn add_lan(cluster: &Cluster) {
     }
     // Distributions check the way back of each packet, which the routing rules must allow.
     must(&node, "busybox sysctl -w net.ipv4.conf.all.rp_filter=1");
+}
+
+/// Gives the node a container, whose port 53 it publishes as 5353.
+fn add_container(cluster: &Cluster) {
+    let [node, container] = [1, CONTAINER].map(|machine| cluster.space(machine));
+    for (space, command) in [
+        (&container, "ip link delete dev eth0".into()),
+        (
+            &node,
+            format!("ip link add name docker0 up type veth peer name inner netns {container}"),
+        ),
+        (&node, "ip address add 198.51.100.1/24 dev docker0".into()),
+        (&container, format!("ip address add {IN_CONTAINER}/24 dev inner")),
+        (&container, "ip link set dev inner up".into()),
+        (&container, "ip route add default via 198.51.100.1".into()),
+        (
+            &node,
+            format!("iptables -t nat -A PREROUTING -p udp --dport 5353 -j DNAT --to {IN_CONTAINER}:53"),
+        ),
+    ] {
+        must(space, &command);
+    }
 }
 
 /// Opens a few more connections than a guest may have.
@@ -66,9 +91,10 @@ fn check_connections(cluster: &Cluster, guest: &FakeGuest, neighbour: &FakeGuest
 
 #[test]
 fn a_nat_guest_reaches_its_lan_and_nothing_of_its_node() {
-    let Some(net) = machines(OFFICE) else { return };
+    let Some(net) = machines(CONTAINER) else { return };
     let mut cluster = Plan::on(net).start(1, 0);
     add_lan(&cluster);
+    add_container(&cluster);
     let [a, b] = ["a", "b"].map(|name| {
         define(&cluster, name, "networks = [{ network = 'default' }]");
         FakeGuest::start(&cluster, 1, name, None)
@@ -86,6 +112,11 @@ fn a_nat_guest_reaches_its_lan_and_nothing_of_its_node() {
     assert_eq!(low.recv(&mut [0]).unwrap(), 1);
     assert!(!passes(&low, &nas) && !passes(&office, &nas));
     assert!(send(&node, &nas, LONG).is_some() && send(&nas, &node, LONG).is_some());
+    let (container, client) = (udp(&cluster.space(CONTAINER), IN_CONTAINER, 53), a.udp(0));
+    assert!(!passes(&client, &container));
+    client.send_to(&[7], ("192.0.2.1", 5353)).unwrap();
+    container.set_read_timeout(Some(LONG)).unwrap();
+    assert_eq!(container.recv(&mut [0]).unwrap(), 1);
 
     cluster.run(1, &words("network set default --storage on"));
     wait_until("the guest reaches the NAS", || passes(&a.udp(0), &nas));

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use unibody_harness::net::{Net, address};
-use unibody_harness::{Cluster, Owned, Plan, run, skip, stamps, tool, words};
+use unibody_harness::{Cluster, Owned, Plan, each, run, skip, stamps, tool, words};
 
 use super::fake_guest::{FakeGuest, define, has_notice, inside, machines, must, passes, slow_failover, udp};
 use super::load::Load;
@@ -318,4 +318,19 @@ fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
         !shows_marker(&cluster, || drop(a.udp(0).send_to(&MARKER, (&*b.address, 9)))),
         "it should take no other route"
     );
+}
+
+#[test]
+fn a_plain_disk_that_was_removed_does_not_return_among_encrypted_ones() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    let (old, new) = (cluster.disk(1), cluster.str("new"));
+    cluster.run(1, &words("volume create v --size 64M --copies 1"));
+    cluster.run(1, &words("bench v --fill --size 4M"));
+    cluster.run(1, &["disk", "format", &new, "--size=1G", "--encrypt"]);
+    cluster.run(1, &["disk", "add", &new]);
+    cluster.run(1, &["disk", "remove", &old]);
+    cluster.wait(1, "the disk has left", |status| {
+        each(&status["disks"]).count() == 1
+    });
+    cluster.refuses(1, &["disk", "add", &old], "unlike other disks");
 }

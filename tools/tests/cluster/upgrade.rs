@@ -24,6 +24,7 @@ fn a_cluster_of_each_release_keeps_its_data_while_it_is_upgraded() {
     for program in std::env::split_paths(&releases).map(Some) {
         println!("from {program:?}");
         let mut cluster = Plan {
+            lacks_tls: program == release("548359f"),
             program,
             ..Plan::with(&[])
         }
@@ -73,6 +74,10 @@ fn a_linux_guest_keeps_its_data_while_the_last_release_is_upgraded_in_place() {
     let cluster = plan.start(3, 3);
     super::linux_life::start(&cluster, VmmKind::Qemu, (&kernel, &initramfs), APPENDING);
     assert_eq!(cluster.boots_after_work("web"), 1);
+
+    cluster.run(1, &words("node maintenance n3 --force"));
+    cluster.refuses(1, &words("node maintenance n2"), "no majority");
+    cluster.run(1, &words("node maintenance n3 --off"));
 
     std::fs::remove_file(&installed).unwrap();
     install(&installed, 1);

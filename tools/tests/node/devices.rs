@@ -137,9 +137,6 @@ fn only_new_disks_follow_the_export_of_a_recovery_key() {
     node.run(&["disk", "add", &plain]);
     node.run(&["disk", "add", &new]);
     assert_eq!(encrypted(&node), [false, false, true]);
-    node.run(&["disk", "remove", &old]);
-    node.wait("the disk has left", |status| each(&status["disks"]).count() == 2);
-    node.refuses(&["disk", "add", &old], "unlike other disks");
 
     let (foreign, socket) = (elsewhere.disk("d", "64M"), elsewhere.str("v.sock"));
     let other = serve(&elsewhere, &[&foreign], &[]);

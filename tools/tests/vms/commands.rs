@@ -67,24 +67,17 @@ fn a_definition_is_shown_and_edited() {
 }
 
 #[test]
-fn a_file_drops_volumes_after_a_question_or_with_a_warning() {
+fn a_file_drops_volumes_only_after_a_question_or_with_force() {
     let (cluster, file) = one_node();
     let has_data = || vm(&cluster.status(1), "web")["volumes"] == json!(["web", "data"]);
     cluster.run(1, &["vm", "add-volume", "web", "data"]);
     let script = cluster.command(1, &["vm", "define", &file]).output().unwrap();
     let said = String::from_utf8(script.stderr).unwrap();
-    assert!(script.status.success() && !has_data(), "{said}");
+    assert!(!script.status.success() && has_data(), "{said}");
     assert!(
-        said.contains("-name = \"data\"") && said.contains("warning"),
+        said.contains("-name = \"data\"") && said.contains("--force"),
         "{said}"
     );
-    wait("an event names the volume", || {
-        cluster
-            .run(1, &["events"])
-            .contains("their data stays: data")
-            .then_some(())
-    });
-    cluster.run(1, &["vm", "add-volume", "web", "data"]);
     for (answer, agrees) in [("\n", false), ("y\n", true)] {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let mut keyboard = std::fs::File::from(openpt(flags).unwrap());
@@ -98,6 +91,9 @@ fn a_file_drops_volumes_after_a_question_or_with_a_warning() {
     cluster.run(1, &["vm", "add-volume", "web", "data"]);
     cluster.run(1, &["vm", "define", &file, "--force"]);
     assert!(!has_data());
+    wait("an event names the volume", || {
+        cluster.run(1, &["events"]).find("their data stays: data")
+    });
     assert_eq!(
         cluster.json(1, &["vm", "delete", "web"])["volumes_kept"],
         json!(["web"])

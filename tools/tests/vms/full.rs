@@ -57,9 +57,10 @@ fn guests_wait_for_room_and_the_alert_says_how_to_make_it() {
     cluster.refuses(1, &words("vm migrate web --to n2"), "wait for room");
     run("vm pause web");
     run("vm resume web");
-    run("vm kill victim");
-    run("vm delete victim");
-    run("volume delete victim");
+    for command in ["vm kill", "vm delete --volumes --snapshots"] {
+        assert!(alert.contains(&format!("`unibody {command}`")), "{alert}");
+        run(&format!("{command} victim"));
+    }
     wait_for_alert(&cluster, 1);
     assert!(cluster.guest_is_silent("web") && run("snapshot list hog").contains("week"));
 

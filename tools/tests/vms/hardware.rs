@@ -71,7 +71,7 @@ fn one_image_goes_into_several_running_vms_and_no_edit_blocks_a_move() {
         .run(1, &words("vm show b --toml"))
         .replace("\ncdroms", "\n#");
     std::fs::write(cluster.str("b.toml"), text).unwrap();
-    cluster.run(1, &["vm", "define", &cluster.str("b.toml")]);
+    cluster.run(1, &["vm", "define", &cluster.str("b.toml"), "--force"]);
     assert_eq!(
         cluster.json(1, &words("vm status b"))["process"]["cdroms"],
         json!([])

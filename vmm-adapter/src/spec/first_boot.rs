@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::addresses::network_config;
 use super::{Once, Revoked, SetupStep, SpecError, VmSpec, check_name, invalid};
-use crate::user_data::is_mime;
+use crate::user_data::{is_mime, of_each_boot};
 
 /// Maximum size of the user data, and of a network configuration, in bytes.
 pub const USER_DATA_MAX: usize = 32 << 10;
@@ -156,10 +156,11 @@ impl CloudInit {
             config["ssh_deletekeys"] = json!(false);
         }
         let ours = format!("#cloud-config\n{config}\n");
-        let theirs = self
-            .user_data
-            .as_deref()
-            .filter(|_| self.once().user_data != SetupStep::Skipped);
+        let theirs = match self.once().user_data {
+            SetupStep::Skipped => self.user_data.as_deref().and_then(of_each_boot),
+            _ => self.user_data.clone(),
+        };
+        let theirs = theirs.as_deref();
         let revoking = self.revoking_script();
         if theirs.is_none() && revoking.is_none() {
             return ours;

@@ -15,6 +15,8 @@ pub enum SetupStep {
     Done,
     /// It has got it under an earlier one, so the seed disk leaves it out.
     Skipped,
+    /// It is asked to get it once more, under a new instance id. A cluster records that as `due`.
+    Again,
 }
 
 /// The steps that a guest gets only once. A cluster keeps this record.
@@ -54,16 +56,29 @@ impl CloudInit {
     pub fn follow(&mut self, before: Option<&CloudInit>) {
         let Some(before) = before else {
             let (user_data, host_keys) = (SetupStep::Due, SetupStep::Due);
-            return self.record(self.once.unwrap_or(Once { user_data, host_keys }));
+            let mut once = self.once.unwrap_or(Once { user_data, host_keys });
+            once.replace(SetupStep::Again, SetupStep::Due);
+            return self.record(once);
         };
         self.revoke_after(before);
         let (has_new_data, has_new_id) = (
             self.user_data != before.user_data,
             self.seed_instance() != before.seed_instance(),
         );
-        // A file may still have the record from before the first start.
-        let given = self.once.filter(|_| self.instance != before.instance);
-        let mut once = given.unwrap_or(before.once());
+        let (given, had) = (
+            self.once.filter(|_| self.instance != before.instance),
+            before.once(),
+        );
+        let step = |given, had| match given {
+            Some(SetupStep::Again) => SetupStep::Due,
+            // A file may still have the record from before a start.
+            None | Some(SetupStep::Due) => had,
+            Some(step) => step,
+        };
+        let mut once = Once {
+            user_data: step(given.map(|once| once.user_data), had.user_data),
+            host_keys: step(given.map(|once| once.host_keys), had.host_keys),
+        };
         if has_new_data {
             once.user_data = SetupStep::Due;
         }
@@ -143,6 +158,8 @@ mod tests {
         renamed.start();
         let from_file = with_new_id(&renamed, |file| file.once = None);
         assert_eq!(effects(&from_file), (false, false));
+        let from_early_file = with_new_id(&started(), |file| file.once = new().once);
+        assert_eq!(effects(&from_early_file), (false, false));
     }
 
     #[test]
@@ -151,7 +168,7 @@ mod tests {
         assert_eq!(effects(&other), (true, false));
         assert_eq!(effects(&with_new_id(&other, |_| {})), (true, false));
         let again = with_new_id(&started(), |after| {
-            after.once.get_or_insert_default().user_data = SetupStep::Due
+            after.once.get_or_insert_default().user_data = SetupStep::Again
         });
         assert_eq!(effects(&again), (true, false));
         let skipping = with_new_id(&started(), |_| {});

@@ -19,7 +19,7 @@ pub struct Revoked {
     /// Users. Their passwords are locked, and they lose the keys of the settings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
-    /// The instance id that the guest gets, if a key or user was replaced without a new one. cloud-init would not add their successors.
+    /// The instance id that the guest gets, if a key or user was replaced. Under one that it has had, cloud-init would not add their successors.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
 }
@@ -84,12 +84,9 @@ impl CloudInit {
             .into_iter()
             .flatten();
         let (keys, users) = (without(keys, &self.tails()), without(users, &[self.login()]));
-        let instance = if self.instance != before.instance {
-            None
-        } else if keys != before.revoked.keys || users != before.revoked.users {
-            Some(CloudInit::new_instance())
-        } else {
-            had.instance
+        let instance = match keys != before.revoked.keys || users != before.revoked.users {
+            true => Some(CloudInit::new_instance()),
+            false => had.instance.filter(|_| self.instance == before.instance),
         };
         self.revoked = Revoked {
             keys,
@@ -180,6 +177,14 @@ mod tests {
         assert_ne!(second.seed_instance(), first.seed_instance());
         assert_eq!(again, second, "the same file changes nothing");
         assert!(!again.user_data_file(false).contains("mkfs"));
+
+        let renamed = CloudInit {
+            instance: "later".into(),
+            ..first.clone()
+        };
+        second.revoked = Revoked::default();
+        second.follow(Some(&renamed));
+        assert_ne!(second.seed_instance(), first.seed_instance());
     }
 
     #[test]

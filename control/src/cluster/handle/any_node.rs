@@ -13,7 +13,7 @@ use unibody_state::{Command, Disk, EventKind, Named, NodeId, Purpose, RenameVolu
 use super::ask::Reported;
 use super::volumes::{attach, check_unused};
 use super::{ClusterHandle, room};
-use crate::clock::{self, Time};
+use crate::clock::Time;
 use crate::failure::{EFFECTS, Effects, Failure, conflict, explain, name_of, unavailable};
 use crate::volumes::snapshots::{self, Surveyed};
 use crate::volumes::{AnyNode, Failed};
@@ -129,11 +129,10 @@ impl AnyNode for ClusterNode {
 
     fn time(&self, state: &Arc<State>) -> Time {
         let reported = self.reported(state);
-        let others = reported.iter().filter(|(node, _)| **node != self.handle.me);
+        let others = state.nodes.keys().filter(|node| **node != self.handle.me);
         // The reports have aged by less than clocks may differ.
-        Time::now(&Vec::from_iter(
-            others.filter_map(|(_, status)| status.time.map(clock::ahead)),
-        ))
+        let times = others.map(|node| (*node, reported.get(node).and_then(|status| status.time)));
+        Time::among(&Vec::from_iter(times))
     }
 
     fn survey(&self, state: &Arc<State>, survey: &Survey) -> Vec<Option<Surveyed>> {

@@ -148,7 +148,8 @@ fn plan_within(
     }
     if let Some(disk) = observed
         .slow
-        .filter(|disk| can_be_emptied(state, observed, *disk))
+        .iter()
+        .find(|disk| can_be_emptied(state, observed, **disk))
     {
         planned.commands.push(Command::DiskSlow { disk: disk.0 });
         return planned.commands;

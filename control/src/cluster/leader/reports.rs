@@ -32,8 +32,8 @@ pub(crate) struct DiskReport {
     pub(crate) out_for: BTreeMap<Disk, Duration>,
     /// How full the disks are.
     pub(crate) usage: DiskUsage,
-    /// A disk to empty: it reports that it is failing, or has been slow for a long time. See [`Speeds::update`].
-    pub(crate) slow: Option<Disk>,
+    /// The disks to empty: they report that they are failing, or have been slow for a long time. See [`Speeds::update`].
+    pub(crate) slow: Vec<Disk>,
     /// Older copies of disks that are not in service: see [`older_copies`].
     pub(crate) older: Vec<OlderDisk>,
     /// The volumes whose data should follow their owners.
@@ -78,14 +78,15 @@ impl DiskReport {
     }
 }
 
-/// A disk in service that reports that it is failing, and still has data.
-fn failing(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Option<Disk> {
+/// The disks in service that report that they are failing, and still have data.
+fn failing(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Vec<Disk> {
     let all = reported.values().flat_map(|node| &node.disks);
     all.filter(|found| found.state == "online" && found.is_failing())
-        .find_map(|found| {
+        .filter_map(|found| {
             let mut kept = state.disks.iter().filter(|(_, record)| !record.out);
             Some(*kept.find(|(disk, _)| disk.to_string() == found.uuid)?.0)
         })
+        .collect()
 }
 
 /// The older copies of disks that the nodes report, in the form that commands use.
@@ -157,7 +158,8 @@ impl Reports {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, report, speeds) = &mut *last;
         report.update(state, reported);
-        report.slow = failing(state, reported).or(speeds.update(now, state, reported));
+        report.slow = failing(state, reported);
+        report.slow.extend(speeds.update(now, state, reported));
         *at = Some(now);
     }
 
@@ -229,12 +231,13 @@ mod tests {
             ..NodeStatus::default()
         };
         let reported = [(NodeId::LOCAL, node)].into();
-        for next in [2, 3].map(DiskUuid) {
+        let failing = [2, 3].map(|number| Disk(DiskUuid(number)));
+        for (done, next) in failing.iter().enumerate() {
             reports.record(&state, &reported);
-            assert_eq!(reports.last().unwrap().slow, Some(Disk(next)));
-            state.apply_all([Command::DiskSlow { disk: next }]);
+            assert_eq!(reports.last().unwrap().slow, failing[done..]);
+            state.apply_all([Command::DiskSlow { disk: next.0 }]);
         }
         reports.record(&state, &reported);
-        assert_eq!(reports.last().unwrap().slow, None);
+        assert_eq!(reports.last().unwrap().slow, []);
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-use unibody_client::api::Problem;
+use unibody_client::api::{Cause, Problem};
 use unibody_client::definition::{Definition, queues};
 use unibody_client::text::chain;
 use unibody_client::vm_control::VmAct;
@@ -123,7 +123,9 @@ impl Host {
                     let removed = vmm.remove_volume(name, volume, patience);
                     self.disturb(name);
                     match removed {
-                        Err(VmmError::NotReleased { .. }) => return Ok(true.into()),
+                        Err(late @ VmmError::NotReleased { .. }) => {
+                            return Err(Cause::NotReleased.because(late.to_string()));
+                        }
                         other => other.map_err(|error| chain(&error))?,
                     }
                 }

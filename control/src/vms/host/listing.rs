@@ -221,8 +221,16 @@ impl Host {
             .guests
             .extend(quiet.clone().map(|quiet| (name.to_owned(), quiet)));
         let unserved = self.services.resume(name).err();
+        if self.services.holds_guest(name) {
+            self.disturb(name);
+            return true;
+        }
         // A VM whose VMM does not answer may still run.
         let phase = vmm.status(name).map(|status| status.phase);
+        if phase.as_ref().is_err_and(VmmError::is_silence) && !is_starting {
+            // It counts as quiet, since each further question would hold up all VMs of the node.
+            return true;
+        }
         let is_paused = matches!(phase, Ok(Phase::Paused));
         self.set_paused(name, is_paused);
         if matches!(phase, Ok(Phase::Ended(_))) {

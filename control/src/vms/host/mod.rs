@@ -145,7 +145,11 @@ impl Host {
 
     /// The state of a VM's process. The VMM of a VM that moves is not asked, since it would not answer.
     fn process(&self, vmm: &dyn Vmm, name: &str) -> Result<serde_json::Value, VmmError> {
-        let Some(state) = self.root.running(name)?.filter(|_| self.is_moving(name)) else {
+        let Some(state) = self
+            .root
+            .running(name)?
+            .filter(|_| self.is_moving(name) || self.services.holds_guest(name))
+        else {
             return process(vmm, name);
         };
         let status = VmStatus {

@@ -177,9 +177,6 @@ impl VmMover for Host {
     }
 
     fn go_on(&self, name: &str) -> Result<(), String> {
-        if self.pid(name).is_some() {
-            self.services.set_arrived(name);
-        }
         self.step(name, |frozen| migration::go_on(&self.root, name, frozen.take()))
     }
 

@@ -19,6 +19,8 @@ use super::worker;
 const PAUSE: Duration = Duration::from_millis(200);
 /// How often, and at which interval, a TPM that has replaced its file is expected to have stopped.
 const STOP_LOOKS: (u32, Duration) = (100, Duration::from_micros(200));
+/// The status names a guest that has waited for so long.
+const SHOWN_AFTER: Duration = Duration::from_secs(5);
 /// Two writes within this time may leave the same time stamp.
 const STAMP_RESOLUTION: Duration = Duration::from_millis(20);
 /// How long the last save is repeated. Meanwhile the VM counts as running, so its volumes cannot be restored or salvaged.
@@ -55,8 +57,9 @@ pub(super) struct Saver {
     error: Mutex<Option<String>>,
     /// The VM is moving off this machine. On the target the file is blank until the guest runs, and must not be saved.
     pub(super) is_source: AtomicBool,
-    /// The guest was told to go on here, so whatever it changes is its present state.
-    pub(super) has_arrived: AtomicBool,
+    /// Since when the guest has waited for a save. This stays if the guest ends meanwhile.
+    held_since: Mutex<Option<Instant>>,
+    worker: worker::Lifeline,
     /// How often [`Saver::release_tpm`] was called since its thread has last looked.
     calls: AtomicUsize,
     is_finishing: AtomicBool,
@@ -73,7 +76,8 @@ impl Saver {
             saved: Mutex::default(),
             error: Mutex::default(),
             is_source: AtomicBool::new(false),
-            has_arrived: AtomicBool::new(false),
+            held_since: Mutex::default(),
+            worker: Mutex::default(),
             calls: AtomicUsize::new(0),
             is_finishing: AtomicBool::new(false),
             last: OnceLock::new(),
@@ -116,7 +120,7 @@ impl Saver {
         if moment != Moment::Held {
             sleep(STAMP_RESOLUTION);
         }
-        let outcome = worker::copy_variables(&self.job).map_err(|error| format!("{error:#}"));
+        let outcome = worker::copy_variables(&self.job, &self.worker).map_err(|error| format!("{error:#}"));
         *lock(&self.error) = match &outcome {
             Ok(true) => None,
             Ok(false) => Some("the volume has other contents than at the VM's start".into()),
@@ -130,17 +134,28 @@ impl Saver {
 
     /// Saves a change that the guest waits for, however long that takes. Returns false if the guest has ended meanwhile.
     fn save_held(&self) -> bool {
-        // QEMU loads the state of a guest that moves, and the source has saved that.
-        if self.is_target() && !self.has_arrived.load(Ordering::Relaxed) {
+        while self.runs() && self.last.get().is_none() {
+            lock(&self.held_since).get_or_insert_with(Instant::now);
+            match self.attempt(Moment::Held) {
+                Err(Failure::Error(_)) => {
+                    sleep(PAUSE);
+                    continue;
+                }
+                // No save will ever succeed. The target of a move loads what its source has saved.
+                Err(Failure::Superseded) if !self.node.is_moving(&self.vm) => {
+                    lock(&self.error).get_or_insert_with(|| "the VM no longer has their volume here".into());
+                }
+                _ => {}
+            }
+            *lock(&self.held_since) = None;
             return true;
         }
-        while self.runs() && self.last.get().is_none() {
-            if self.attempt(Moment::Held).is_ok() {
-                return true;
-            }
-            sleep(PAUSE);
-        }
         false
+    }
+
+    /// For how long the guest has waited for a save, if it does.
+    pub(super) fn held_for(&self) -> Option<Duration> {
+        lock(&self.held_since).map(|since| since.elapsed())
     }
 
     /// Saves the UEFI variables for their worker. Returns whether that may answer.
@@ -241,12 +256,20 @@ impl Saver {
     }
 
     pub(super) fn trouble(&self) -> Option<String> {
-        lock(&self.error).as_ref().map(|why| self.describe(why))
+        let waits = self.held_for().filter(|time| *time > SHOWN_AFTER);
+        let why = lock(&self.error).clone();
+        let why = why.or(waits.map(|_| "their volume takes no writes, so the guest waits".into()))?;
+        Some(self.describe(&why))
     }
 
     fn save_last(&self, is_late: bool) -> bool {
         if self.job.kind == Kind::Tpm {
             self.node.root.end_tpm(&self.vm);
+        }
+        if self.held_for().is_some() {
+            // The volume lacks only a change that the guest has not seen complete, and may take no writes for long.
+            lock(&self.worker).take();
+            return true;
         }
         let end = Instant::now() + LAST_TIMEOUT;
         let mut moment = if is_late { Moment::Late } else { Moment::Free };

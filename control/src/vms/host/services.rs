@@ -208,13 +208,9 @@ impl Services {
             .for_each(|saver| saver.is_source.store(is_source, Ordering::Relaxed));
     }
 
-    /// The guest of a live migration is about to go on here.
-    pub(super) fn set_arrived(&self, name: &str) {
-        // The next listing reports a failure.
-        self.resume(name).ok();
-        self.savers(name)
-            .iter()
-            .for_each(|saver| saver.has_arrived.store(true, Ordering::Relaxed));
+    /// Whether a guest waits for a save. Its VMM may not answer meanwhile.
+    pub(super) fn holds_guest(&self, name: &str) -> bool {
+        self.savers(name).iter().any(|saver| saver.held_for().is_some())
     }
 
     /// A drive that is not served, or a file that is not saved.
@@ -280,7 +276,7 @@ impl Services {
             (socket.clone(), new_run(lineage)),
             Step::Restore { file_run },
         );
-        worker::copy_variables(&job)
+        worker::copy_variables(&job, &worker::Lifeline::default())
             .with_context(|| format!("the {} can not be read from volume {volume}", kind.words()))?;
         Ok((job.volume, job.run))
     }

@@ -8,12 +8,18 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
+use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail};
 use unibody_client::child;
 use unibody_client::variables::Job;
 use unibody_vmm_adapter::VolumeSpec;
+
+use super::node::lock;
+
+/// The input of a worker while that runs. Whoever takes it out ends the worker.
+pub(super) type Lifeline = Mutex<Option<ChildStdin>>;
 
 /// Serves one connection of QEMU by the worker for `task`, and returns when it has ended. `admit` is called when the worker has opened
 /// its `source`. It gets the socket with which the worker ends. Only a failure before that is an error. Then each byte from the
@@ -45,13 +51,13 @@ pub(super) fn serve_drive(
 }
 
 /// Carries out a job on variables. Returns false if nothing was saved, because the volume belongs to another run by now.
-pub(super) fn copy_variables(job: &Job) -> Result<bool> {
-    call("variables", serde_json::to_string(job)?.as_ref())
+pub(super) fn copy_variables(job: &Job, lifeline: &Lifeline) -> Result<bool> {
+    call("variables", serde_json::to_string(job)?.as_ref(), lifeline)
 }
 
 /// Whether a disk can be booted only by a BIOS. One that cannot be read is left to the start of the VM.
 pub fn needs_bios(disk: &VolumeSpec) -> bool {
-    call("needs-bios", disk.socket.as_os_str()).unwrap_or(false)
+    call("needs-bios", disk.socket.as_os_str(), &Lifeline::default()).unwrap_or(false)
 }
 
 /// Starts a worker, which ends with its input.
@@ -67,9 +73,11 @@ fn spawn(task: &str, argument: &OsStr, input: Stdio, output: Stdio) -> Result<Ch
 }
 
 /// Runs a worker, and returns its answer.
-fn call(task: &str, argument: &OsStr) -> Result<bool> {
+fn call(task: &str, argument: &OsStr, lifeline: &Lifeline) -> Result<bool> {
     let mut child = spawn(task, argument, Stdio::piped(), Stdio::piped())?;
-    let _input = child.stdin.take();
-    let ended = child.wait_with_output()?;
+    *lock(lifeline) = child.stdin.take();
+    let ended = child.wait_with_output();
+    *lock(lifeline) = None;
+    let ended = ended?;
     child::error_of(&ended).map_or(Ok(ended.stdout == b"true\n"), |why| bail!(why))
 }

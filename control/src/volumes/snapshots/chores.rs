@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unibody_client::snapshots::Kind;
-use unibody_state::{BACKUP_PREFIX, BEFORE_RESTORE, Disk, Keep, Named, Period, Retained, State, Volume};
+use unibody_state::{BEFORE_RESTORE, Disk, Keep, Named, Period, Retained, State, Volume, is_of_backup};
 
 use super::requests::{delete, resolve, take};
 use super::space::{CRITICAL, FULL, fullest};
@@ -59,7 +59,7 @@ fn is_over(
     match retained.keep {
         Keep::Forever => false,
         // That of a backup is no user's, and must not outlast a crash for long.
-        Keep::Until(until) if name.starts_with(BACKUP_PREFIX) => until <= time.earliest,
+        Keep::Until(until) if is_of_backup(name) => until <= time.earliest,
         Keep::Until(until) => until <= now,
         Keep::Scheduled(period) => {
             let periods = volume.past.schedule.periods();
@@ -100,7 +100,7 @@ fn to_delete<'a>(
     // A version with clones would free nothing.
     let expiring = deletable()
         .filter(|(_, retained)| retained.keep != Keep::Forever && retained.clones == 0)
-        .filter(|(name, retained)| match name.starts_with(BACKUP_PREFIX) {
+        .filter(|(name, retained)| match is_of_backup(name) {
             true => time.shown.abs_diff(retained.time) >= BACKUP_GRACE_SECONDS,
             false => is_early,
         });
@@ -399,8 +399,8 @@ mod tests {
             .unwrap();
         for (name, keep) in [
             ("daily", Keep::Scheduled(Period::Daily)),
-            ("month", Keep::Until(30 * DAY)),
-            ("backup-1", Keep::Until(30 * DAY)),
+            ("backup-of-the-month", Keep::Until(30 * DAY)),
+            ("backup-0123abcd-vm-0123456789abcdef", Keep::Until(30 * DAY)),
         ] {
             fixture.take_for("v", name, keep).unwrap();
         }
@@ -412,8 +412,11 @@ mod tests {
                 _ => None,
             })
         };
-        assert_eq!(deleted(&fixture, FULL, taken + DAY).unwrap(), "backup-1");
-        fixture.delete("v", "backup-1");
+        assert_eq!(
+            deleted(&fixture, FULL, taken + DAY).unwrap(),
+            "backup-0123abcd-vm-0123456789abcdef"
+        );
+        fixture.delete("v", "backup-0123abcd-vm-0123456789abcdef");
         fixture.sweep("v");
         assert_eq!(deleted(&fixture, FULL, taken + 7 * DAY - 1), None);
         assert_eq!(deleted(&fixture, CRITICAL - 1, taken + 8 * DAY), None);

@@ -105,9 +105,7 @@ impl Cutting {
         let command = SnapshotCommand::Cut {
             purpose: self.purpose,
             parts: self.volumes.into_iter().zip(&versions).map(part).collect(),
-            time: crate::clock::Time::now(&[])
-                .latest
-                .max(self.not_before.unwrap_or(0)),
+            time: crate::clock::Time::now().latest.max(self.not_before.unwrap_or(0)),
             random: random(),
         };
         commit(Command::Snapshots(command))?.map_err(|refused| {

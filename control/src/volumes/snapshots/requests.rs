@@ -10,9 +10,9 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
 use unibody_state::planner::homes;
 use unibody_state::{
-    BACKUP_PREFIX, BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point,
-    Purpose, Refused, Replica, ReplicaState, Retained, SalvageCommand, SnapshotCommand, State, Volume,
-    is_name, require_format,
+    BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
+    Replica, ReplicaState, Retained, SalvageCommand, SnapshotCommand, State, Volume, is_name, is_of_backup,
+    require_format,
 };
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
@@ -246,7 +246,7 @@ pub(super) fn take(
         && volumes
             .iter()
             .all(|volume| state.follower_of(&volume.name).is_some());
-    if is_point || name.starts_with(BACKUP_PREFIX) && keep != Keep::Forever {
+    if is_point || is_of_backup(name) && keep != Keep::Forever {
         return cut(any_node, volumes, &purpose);
     }
     let fills = any_node.fills(state);

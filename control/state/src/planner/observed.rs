@@ -36,8 +36,8 @@ pub struct ObservedState {
     pub lost: BTreeSet<Disk>,
     /// How full the disks are.
     pub usage: DiskUsage,
-    /// A disk that has been much slower than the others for a long time.
-    pub slow: Option<Disk>,
+    /// The disks that report that they are failing, and then one that has been much slower than the others for a long time.
+    pub slow: Vec<Disk>,
     /// Older copies of disks that are not in service.
     pub older: Vec<OlderDisk>,
     /// The volumes whose data should follow their owners.

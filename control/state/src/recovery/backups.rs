@@ -29,6 +29,15 @@ use crate::{
 /// any fill, and get a minute to be opened. The run ends if a guest needs their space.
 pub const BACKUP_PREFIX: &str = "backup-";
 
+/// Whether a snapshot has the whole name that a run gives it. A user's may begin in the same way.
+pub fn is_of_backup(snapshot: &str) -> bool {
+    let is_hex = |text: &str, digits| text.len() == digits && text.bytes().all(|c| c.is_ascii_hexdigit());
+    let parts = snapshot
+        .strip_prefix(BACKUP_PREFIX)
+        .map(|rest| Vec::from_iter(rest.split('-')));
+    matches!(parts.as_deref(), Some(&[repository, "vm" | "volume", run]) if is_hex(repository, 8) && is_hex(run, 16))
+}
+
 const REPOSITORIES_MAX: usize = 64;
 const SCHEDULES_MAX: usize = 10_000;
 const LOCATION_BYTES_MAX: usize = 1024;
@@ -236,8 +245,10 @@ impl State {
                 }
             }
             BackupCommand::Schedule { job, keep, when } if keep.is_empty() && when.is_empty() => {
-                let inherits_again = self.format >= FORMAT_WITH_SAFE_DEFAULTS
-                    && position(job).is_some_and(|at| !self.backups.schedules[at].inherited);
+                let own = position(job).map(|at| &self.backups.schedules[at]);
+                let own = own.filter(|own| self.format >= FORMAT_WITH_SAFE_DEFAULTS && !own.inherited);
+                own.map_or(Ok(()), |own| self.check_may_inherit(own))?;
+                let inherits_again = own.is_some();
                 let backups = Arc::make_mut(&mut self.backups);
                 backups.schedules.retain(|known| known.job != *job);
                 let rule = backups

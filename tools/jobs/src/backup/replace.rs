@@ -231,6 +231,8 @@ pub(super) fn run(
     .with_context(|| {
         format!("the backup is written, but VM {name} does not start until the restore is repeated")
     })?;
-    caller.warn(format!("the snapshot {snapshot} has what VM {name} had before, for {SNAPSHOT_DAYS} days or until the disks are nearly full"));
+    caller.warn(format!(
+        "the snapshot {snapshot} has what VM {name} had before, for {SNAPSHOT_DAYS} days"
+    ));
     Ok(written)
 }

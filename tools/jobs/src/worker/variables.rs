@@ -85,6 +85,9 @@ pub(super) fn run(job: &Job) -> Result<bool> {
     }
     client.finish(2)?;
     let content = client.memory(0, VOLUME_BYTES).to_vec();
+    // An earlier worker may have ended between its write and its flush.
+    client.flush(0);
+    client.finish(1)?;
     copy(job, &content, |at, bytes| {
         client.memory(0, bytes.len()).copy_from_slice(bytes);
         client.write(at as u64, 0, bytes.len(), 0);

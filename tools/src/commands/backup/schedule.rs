@@ -33,7 +33,7 @@ pub(super) struct ScheduleArgs {
     all: bool,
     #[command(flatten)]
     changes: Changes,
-    /// End the schedule. Its backups stay. A VM is also excluded from --all.
+    /// End the schedule. Its backups stay, unless --all then covers the VM again. Without its own schedule, a VM leaves --all.
     #[arg(long, requires = "subject", conflicts_with = "changes")]
     off: bool,
 }

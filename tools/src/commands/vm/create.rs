@@ -50,7 +50,7 @@ pub(crate) struct CreateArgs {
     /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image, or 64G for Windows].
     #[arg(long = "disk-size", alias = "disk", value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["image", "windows"], help_heading = "Storage")]
     disk: Option<u64>,
-    /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code, or those of its image].
+    /// Copies of its volumes, 1 to 3 [default: those of its image, or see `cluster show`].
     #[arg(long, alias = "mirror", value_name = "N", help_heading = "Storage")]
     copies: Option<u32>,
     #[command(flatten, next_help_heading = "Storage")]

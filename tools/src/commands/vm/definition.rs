@@ -35,7 +35,7 @@ pub(super) fn fetch(client: &Client, name: &str) -> Result<(VmSpec, Value)> {
 }
 
 /// Defines the VM of a file, and returns its name. If the VM loses volumes, a user at a terminal is asked and a
-/// script is warned, unless `force` is set.
+/// script is refused, unless `force` is set.
 pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: bool) -> Result<String> {
     let (name, definition) = from_file(file, vmm)?;
     let new = VmSpec::parse_unplaced(&definition)?;
@@ -57,12 +57,7 @@ pub(super) fn define(client: &Client, file: &Path, vmm: Option<VmmName>, force: 
         eprintln!("{}", difference.unified_diff().header("the cluster", &file));
         let dropped = dropped.join(", ");
         let loss = format!("{file} would remove these volumes from VM {name}: {dropped}");
-        if !std::io::stdin().is_terminal() {
-            eprintln!(
-                "unibody: warning: {file} removes these volumes from VM {name}: {dropped}. Their data stays, and `unibody vm \
-                 add-volume` gives them back"
-            );
-        } else if !crate::output::confirm(&format!("{loss}. Go on?"))? {
+        if !std::io::stdin().is_terminal() || !crate::output::confirm(&format!("{loss}. Go on?"))? {
             bail!("{loss}. Nothing was changed: add --force, or start from `unibody vm show {name} --toml`");
         }
     }

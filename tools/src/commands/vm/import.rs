@@ -37,7 +37,7 @@ pub(super) struct ImportArgs {
     /// Import its disks even if they seem to be cut off, in use, or older than a snapshot beside them.
     #[arg(long)]
     force: bool,
-    /// Copies of its volumes, 1 to 3 [default: 2, or the cluster's code].
+    /// Copies of its volumes, 1 to 3 [default: see `cluster show`].
     #[arg(long = "copies", alias = "mirror", value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]

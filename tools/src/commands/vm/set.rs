@@ -90,7 +90,7 @@ impl SetArgs {
                 && had.is_some()
                 && status.format >= FORMAT_WITH_SAFE_DEFAULTS
             {
-                cloud_init.once.get_or_insert_default().user_data = SetupStep::Due;
+                cloud_init.once.get_or_insert_default().user_data = SetupStep::Again;
             }
             // cloud-init decides by the user data of the boot before whether it sets the network again.
             let is_ignored = is_rewired && !old.updates_network();

@@ -172,7 +172,7 @@ export const addDiskAction = (node: Host, devices: Api['Device'][] = []): Action
       key: 'encrypt',
       label: 'Encrypt',
       type: 'check',
-      hint: 'Its key is kept in the cluster’s control state. Without that, its data is lost.',
+      hint: 'Otherwise it is encrypted only if another disk is, or the recovery key was exported. Without the control state or that key, its data is lost.',
     },
   ],
   plan: (v) =>

@@ -201,7 +201,7 @@ export function backupActions({ name, id, vm, repository, time, belongs_to, lost
         { key: 'force', label: 'Also if the backup is of another site’s copy', type: 'check' },
       ],
       confirm: belongs_to ?? name,
-      text: `The VM has to be stopped. Its disks go back to ${date(time)}, and it keeps its definition and addresses. Its current state stays as a snapshot for 7 days, or until the disks are nearly full.`,
+      text: `The VM has to be stopped. Its disks go back to ${date(time)}, and it keeps its definition and addresses. Its current state stays as a snapshot for 7 days.`,
       next: (v) => url`#/vms/${v.vm || belongs_to || name}/history`,
       plan: (v) =>
         job(

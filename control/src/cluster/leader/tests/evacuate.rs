@@ -554,7 +554,7 @@ fn a_slow_disk_is_emptied_only_in_a_healthy_cluster_and_stays_in_the_state() {
         let mut observed = observed(state, &alive(4));
         let disks = state.disks.keys();
         disks.for_each(|disk| observed.usage.update(*disk, 100, 100 - percent));
-        observed.slow = Some(slow);
+        observed.slow = vec![slow];
         observed
     };
     let seen = |state: &State| filled(state, 40);

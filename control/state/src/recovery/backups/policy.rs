@@ -57,6 +57,20 @@ impl Retention {
     pub fn is_empty(self) -> bool {
         is_default(&self)
     }
+
+    /// About how old its oldest backup gets, in seconds.
+    pub(super) fn reach(self, when: &Timing) -> u64 {
+        const HOUR: u64 = 3600;
+        let periods = [
+            (self.last, when.every.map_or(0, u64::from)),
+            (self.hourly, HOUR),
+            (self.daily, 24 * HOUR),
+            (self.weekly, 7 * 24 * HOUR),
+            (self.monthly, 30 * 24 * HOUR),
+        ];
+        let ages = periods.map(|(count, period)| u64::from(count) * period);
+        ages.into_iter().max().unwrap_or(0)
+    }
 }
 
 impl Timing {

@@ -31,6 +31,23 @@ pub struct BackupRule {
 }
 
 impl State {
+    /// Refuses to end a VM's own schedule if the rule that it would inherit forgets its old backups.
+    pub(super) fn check_may_inherit(&self, own: &BackupSchedule) -> Result<(), Refused> {
+        let BackupJob { name, location, vm } = &own.job;
+        let forgets = |rule: &BackupRule| {
+            rule.location == *location
+                && !rule.except.contains(name)
+                && rule.keep.reach(&rule.when) < own.keep.reach(&own.when)
+        };
+        if *vm && self.vms.contains_key(name) && self.backups.rules.iter().any(forgets) {
+            return Err(Refused::Conflict(format!(
+                "VM {name} would return to the schedule for all VMs, which would forget its old backups: first shorten its own \
+                     schedule, or make it an exception to the one for all"
+            )));
+        }
+        Ok(())
+    }
+
     pub(super) fn set_backup_rule(&mut self, rule: &BackupRule) -> Result<(), Refused> {
         if self.nodes.is_empty() {
             return Err(Refused::Conflict(

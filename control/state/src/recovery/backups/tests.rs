@@ -120,6 +120,22 @@ fn vms_inherit_a_rule_from_their_definition_until_their_deletion() {
 }
 
 #[test]
+fn a_vm_does_not_return_to_a_rule_that_would_forget_its_old_backups() {
+    let mut state = cluster(FORMAT);
+    state.apply_all([rule(7, &[]), own("a", 8)]);
+    let refusal = state.apply(&own("a", 0)).unwrap_err().to_string();
+    assert!(refusal.contains("would forget its old backups"), "{refusal}");
+    state.apply_all([
+        own("a", 7),
+        own("a", 0),
+        own("a", 8),
+        rule(7, &["a"]),
+        own("a", 0),
+    ]);
+    assert_eq!(state.backups.schedules, []);
+}
+
+#[test]
 fn impossible_schedules_are_refused_with_their_cause() {
     let (mut state, daily) = (cluster(FORMAT), json!({ "daily": 1 }));
     let times = [
