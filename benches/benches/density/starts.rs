@@ -47,7 +47,9 @@ fn command_line(site: &Site) -> Vec<String> {
             .chain(line.split_terminator('\0'))
             .map(String::from),
     );
-    words.retain(|word| word != "-S" && word != "-add-fd" && !word.starts_with("fd="));
+    words.retain(|word| !["-S", "--preconfig", "-add-fd"].contains(&&**word) && !word.starts_with("fd="));
+    // A node passes this by QMP.
+    words.extend(["-append", "live v0"].map(String::from));
     for word in &mut words {
         if let Some((memory, _)) = word.split_once(",mem-path=") {
             *word = memory.replace("memory-backend-file", "memory-backend-memfd");

@@ -74,7 +74,9 @@ fn soak(settings: &str) -> Vec<String> {
 fn run(seed: u64, steps: usize, only: &str) -> Result<(), String> {
     let shape = SHAPES[seed as usize % SHAPES.len()];
     let mut random = Random::new(seed);
-    let mut w = World::new(Site::new(shape, random.one_in(4)), Random::new(random.draw()));
+    let mut site = Site::new(shape, random.one_in(4));
+    site.has_own_network = site::enter_own_network();
+    let mut w = World::new(site, Random::new(random.draw()));
     let find = |name| {
         STEPS
             .iter()

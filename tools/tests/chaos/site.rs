@@ -100,7 +100,7 @@ pub(super) struct Site {
 }
 
 /// Gives this thread and the processes that it starts a network with only a loopback device. Returns false without root.
-fn enter_own_network() -> bool {
+pub(super) fn enter_own_network() -> bool {
     // SAFETY: this gives the thread its own network, and leaves its descriptors alone.
     let has_entered = unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.is_ok();
     if has_entered {
@@ -116,7 +116,7 @@ impl Site {
             nodes: Vec::new(),
             disks: Vec::new(),
             is_encrypted,
-            has_own_network: enter_own_network(),
+            has_own_network: false,
             has_crashed: false,
             has_lost_disk: false,
             place: Place::new(),

@@ -183,6 +183,10 @@ fn a_vm_from_a_cloud_image_survives_the_loss_of_its_node() {
         home: tempfile::tempdir().unwrap(),
     };
     machines.create_cluster();
+    // The kernel of the test's machine may lack WireGuard. `wireguard.rs` has Debian's.
+    machines
+        .run(1, "unibody network set default --plain-tunnel on")
+        .unwrap();
     std::os::unix::fs::symlink(
         debian.image(),
         machines.path("debian-12-genericcloud-amd64.qcow2"),
