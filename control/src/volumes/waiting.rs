@@ -1,5 +1,7 @@
 //! Tells the operator that guests wait for room or copies, and how to end that.
 
+use std::cmp::Reverse;
+
 use unibody_client::status::{DiskStatus, VolumeStatus, WaitingStatus};
 use unibody_state::{CRITICAL_PERCENT, Keep, State};
 
@@ -63,9 +65,10 @@ fn how_to_make_room<'a>(
             "delete snapshots of which `unibody snapshot list` says that they free much, as by {commands}"
         )
     });
+    crowded.sort_by_key(|(_, volume)| Reverse(volume.size));
     let volumes = some_of(crowded.iter().map(|(name, _)| name)).map(|names| {
         format!(
-            "delete one of the volumes on the full disks ({names}) with `unibody volume delete --snapshots`, or its whole VM with \
+            "delete one of the volumes on the full disks (by size: {names}) with `unibody volume delete --snapshots`, or its whole VM with \
              `unibody vm kill` and `unibody vm delete --volumes --snapshots`"
         )
     });

@@ -35,7 +35,7 @@ fn guests_wait_for_room_and_the_alert_says_how_to_make_it() {
     run(&format!("bench {hog} --fill --bs 1M"));
     run("snapshot create hog week --for 7d");
     // The overwrite of a snapshot stops first, and leaves room for others. As a job it fails.
-    run("volume create rest --size 64M --copies 1");
+    run("volume create rest --size 128M --copies 1");
     let overwrite = |socket: &str| {
         let mut client = crate::client::Client::connect(socket.as_ref(), 1, 1 << 20).unwrap();
         client.memory(0, 1 << 20).fill(1);
@@ -53,6 +53,7 @@ fn guests_wait_for_room_and_the_alert_says_how_to_make_it() {
         cluster.run(1, &["vm", "start", &definition, "--vmm", "qemu", "--on", "n1"]);
     }
     let alert = wait_for_alert(&cluster, 2);
+    assert!(alert.contains("(by size: rest, "), "{alert}");
     assert!(run("alert list").contains("critical"));
     cluster.refuses(1, &words("vm migrate web --to n2"), "wait for room");
     run("vm pause web");
