@@ -191,9 +191,9 @@ impl Mover for CloudHypervisor {
     }
 
     fn receive(&self, offer: &Offer, from: &mut dyn Read, on_start: &dyn Fn(u32)) -> Result<(), VmmError> {
-        load(self, &offer.spec, &offer.seed, |process, vmm, here| {
-            // The source may run a release that does not refuse this.
-            self.check_source(&offer.spec).map_err(io::Error::other)?;
+        // The source may run a release that does not refuse a NIC.
+        let has_nic = !offer.spec.networks.is_empty();
+        load(self, &offer.spec, &offer.seed, has_nic, |process, vmm, here| {
             on_start(process.pid);
             loop {
                 let message = Message::read(from)?;
@@ -335,17 +335,18 @@ fn feed(mut vmm: &UnixStream, message: &Message, memory: &mut dyn Read, here: &V
     }
 }
 
-/// Starts a VMM, has `play` feed it all up to the state of the devices, and leaves the guest paused.
+/// Starts a VMM, has `play` feed it all up to the state of the devices, and leaves the guest paused. With `moves_nic`, a version
+/// that cannot migrate a NIC is refused. The VMM answers no request while `play` runs.
 fn load(
     adapter: &CloudHypervisor,
     spec: &VmSpec,
     seed: &[u8],
+    moves_nic: bool,
     play: impl FnOnce(&Process, &UnixStream, &Value) -> io::Result<()>,
 ) -> Result<(), VmmError> {
     let dir = &adapter.root.vm(&spec.name);
     let loaded = adapter.launch(dir, spec, Some(seed), |process, here| {
-        // Loading a guest is safe with a NIC too, and a revival must not fail for that.
-        check_version(&Api::new(dir)?, false)?;
+        check_version(&Api::new(dir)?, moves_nic)?;
         let (path, url) = free_socket(dir)?;
         let wait = || {
             let mut api = Api::new(dir)?;
@@ -384,7 +385,8 @@ fn load(
 fn revive(adapter: &CloudHypervisor, spec: &VmSpec, messages: &[Message]) -> Result<(), VmmError> {
     let seed = seed(&adapter.root.vm(&spec.name), spec)?;
     let attempt = || {
-        load(adapter, spec, &seed, |_, vmm, here| {
+        // Loading a guest is safe with a NIC too, and a revival must not fail for that.
+        load(adapter, spec, &seed, false, |_, vmm, here| {
             messages
                 .iter()
                 .try_for_each(|message| feed(vmm, message, &mut io::empty(), here))
