@@ -31,9 +31,14 @@ const RATE_MIN: usize = 8_000;
 /// The time that a peer gets beyond that of the transfer.
 const STORING_MAX: Duration = Duration::from_secs(120);
 
+/// The time for so many bytes in the slowest transfer that is waited for.
+pub(super) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs((bytes / RATE_MIN) as u64)
+}
+
 /// How long a call of so many bytes waits for its reply.
 fn limit_for(bytes: usize) -> Duration {
-    STORING_MAX + Duration::from_secs((bytes / RATE_MIN) as u64)
+    STORING_MAX + transfer_time(bytes)
 }
 
 /// Raft's network: makes a [`Client`] for each peer.

@@ -12,6 +12,7 @@ use openraft::rt::WatchReceiver;
 use openraft::{ReadPolicy, ServerState};
 use unibody_state::{Applied, COMMAND_MAX, Command, NodeId, Refused};
 
+use super::client::transfer_time;
 use super::core::{Core, PAUSE};
 use super::error::ProposeError;
 use super::lease::{LEASE, Leases};
@@ -25,9 +26,6 @@ pub(super) const CATCHING_UP: &str = "the disks of this node may have newer reco
 
 /// The refusal of a vote or a lease to a node with bad links.
 pub(super) const SHUNNED: &str = "the links of the node are bad: see `unibody status`";
-
-/// A proposal gets one more second for so many bytes. They travel to the leader, and from there to each follower.
-const BYTES_PER_SECOND: usize = 64 << 10;
 
 /// The outcome of a proposal at the leader.
 pub(super) enum Written {
@@ -63,7 +61,7 @@ impl Core {
         if bytes > COMMAND_MAX {
             return Err(ProposeError::TooLong(bytes));
         }
-        let limit = self.options.timing.propose + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64);
+        let limit = self.options.timing.propose + transfer_time(bytes);
         let answer = self.propose_with_retries(request, limit).await;
         let counter = match &answer {
             Err(ProposeError::Unknown(_)) => &self.unknown,
