@@ -13,6 +13,8 @@ const OFFICE: usize = 3;
 const CONTAINER: usize = 4;
 const IN_CONTAINER: &str = "198.51.100.2";
 const IN_OFFICE: &str = "192.0.2.9";
+/// The size that the node sees for its table of connections.
+const TABLE: usize = 16_000;
 
 /// Connects the node to a LAN too, which has its default route. The other machines route through the node.
 fn add_lan(cluster: &Cluster) {
@@ -58,16 +60,27 @@ fn add_container(cluster: &Cluster) {
     }
 }
 
+/// Shows the node a small table of connections. The kernel compares each new connection of a guest with all its others, so the real
+/// limit would take minutes of a slow processor.
+fn shrink_table(cluster: &Cluster) {
+    std::fs::write(cluster.str("table"), TABLE.to_string()).unwrap();
+    cluster.shell(&format!(
+        "nsenter --target {} --mount --net mount --bind {} /proc/sys/net/netfilter/nf_conntrack_max",
+        cluster.process(1).pid(),
+        cluster.str("table")
+    ));
+}
+
 /// Opens a few more connections than a guest may have.
 fn check_connections(cluster: &Cluster, guest: &FakeGuest, neighbour: &FakeGuest) {
-    let number = |name| {
+    let count = || {
         let text = must(
             &cluster.space(1),
-            &format!("cat /proc/sys/net/netfilter/nf_conntrack_{name}"),
+            "cat /proc/sys/net/netfilter/nf_conntrack_count",
         );
         text.trim().parse::<usize>().unwrap()
     };
-    let (most, before) = (number("max") / 16, number("count"));
+    let (most, before) = (TABLE / 16, count());
     let senders = Vec::from_iter((0..most / 1000 + 3).map(|_| guest.udp(0)));
     wait_until("the node names the guest", || {
         for (sender, port) in senders
@@ -78,7 +91,7 @@ fn check_connections(cluster: &Cluster, guest: &FakeGuest, neighbour: &FakeGuest
         }
         has_notice(cluster, 1, "VM a is refused connections")
     });
-    assert!(number("count") < before + most + 1000);
+    assert!(count() < before + most + 1000);
     assert!(
         send(
             &neighbour.udp(0),
@@ -93,6 +106,7 @@ fn check_connections(cluster: &Cluster, guest: &FakeGuest, neighbour: &FakeGuest
 fn a_nat_guest_reaches_its_lan_and_nothing_of_its_node() {
     let Some(net) = machines(CONTAINER) else { return };
     let mut cluster = Plan::on(net).start(1, 0);
+    shrink_table(&cluster);
     add_lan(&cluster);
     add_container(&cluster);
     let [a, b] = ["a", "b"].map(|name| {

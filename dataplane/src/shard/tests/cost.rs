@@ -8,6 +8,8 @@
 use std::cell::Cell;
 
 use super::served::{BATCH, Served, VOLUME};
+use crate::checksum::Crc;
+use crate::ids::BLOCK;
 use crate::messages::Command;
 
 /// For each kind of request its instructions: `kind copies bytes depth instructions`.
@@ -80,6 +82,18 @@ fn count(work: impl FnOnce()) -> (u64, u64, u64) {
     SEEN.get()
 }
 
+/// The instructions that count in the checksum of one block. Older processors have none of our kernels for that, and the library's
+/// code has long stretches without a vector instruction.
+fn count_of_checksum() -> u64 {
+    if is_x86_feature_detected!("vpclmulqdq") || is_x86_feature_detected!("avx512f") {
+        return 0;
+    }
+    let sum = || _ = std::hint::black_box(Crc::U.of(std::hint::black_box(&[1; BLOCK])));
+    // The first call prepares the tables.
+    sum();
+    count(sum).0
+}
+
 #[test]
 fn a_request_takes_its_usual_instructions_and_no_system_call() {
     let (mut found, mut is_usual) = (String::new(), true);
@@ -114,7 +128,11 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
             counted
         };
         let (instructions, calls, all) = batch().min(batch());
-        let each = instructions / depth;
+        let blocks = match name {
+            "read" | "write" => len / BLOCK as u64,
+            _ => 0,
+        };
+        let each = instructions / depth - blocks * count_of_checksum();
         println!(
             "{name} {copies} {len} {depth}: {each} of {} instructions",
             all / depth
