@@ -217,6 +217,8 @@ fn a_variable_that_the_firmware_has_set_outlasts_the_loss_of_its_machine() {
     cluster.run(1, &create("a", "256M", &["--uefi", "--mirror=1"]));
     cluster.run(1, &words("vm start a"));
     cluster.console_dialog(1, "a", &[("Shell>", "")]);
+    // A save takes seconds now, so one that the guest had not waited for would come too late.
+    cluster.run(1, &words("volume limit a.uefi --bandwidth 1M"));
     // QEMU has to connect again for its next write.
     cluster.kill(1);
     cluster.restart(1);
