@@ -519,7 +519,7 @@ fn finish_exit(dir: &VmDir) -> Result<(), VmmError> {
 /// Gives a QEMU that waits in `--preconfig` the kernel's command line, and lets it build the machine. Every local user could read
 /// an argument, and a file for `-readconfig` takes neither quotes nor long values.
 fn pass_cmdline(dir: &VmDir, process: &Process, cmdline: &str) -> Result<(), VmmError> {
-    let mut monitor = process.retry(START_TIMEOUT, || Monitor::connect(dir))?;
+    let mut monitor = process.retry(START_TIMEOUT, || Monitor::connect_early(dir))?;
     monitor.execute(
         "qom-set",
         json!({ "path": "/machine", "property": "append", "value": cmdline }),

@@ -47,6 +47,22 @@ pub(crate) struct Monitor<'a> {
 
 impl<'a> Monitor<'a> {
     pub(crate) fn connect(dir: &'a VmDir) -> Result<Self, VmmError> {
+        let mut monitor = Monitor::greeted(dir)?;
+        monitor.execute("qmp_capabilities", json!({}))?;
+        Ok(monitor)
+    }
+
+    /// Connects to a QEMU that has just started with `--preconfig`. Up to version 10.2, two of its threads may then both try to accept
+    /// the connection. The one that loses blocks until there is another, and no command is answered meanwhile.
+    pub(super) fn connect_early(dir: &'a VmDir) -> Result<Self, VmmError> {
+        let mut monitor = Monitor::greeted(dir)?;
+        backend::connect(&dir.api_socket(), ANSWER_TIMEOUT)
+            .map_err(|error| failure(dir, "the connection", error))?;
+        monitor.execute("qmp_capabilities", json!({}))?;
+        Ok(monitor)
+    }
+
+    fn greeted(dir: &'a VmDir) -> Result<Self, VmmError> {
         let stream = backend::connect(&dir.api_socket(), ANSWER_TIMEOUT)
             .map_err(|error| failure(dir, "the connection", error))?;
         let mut monitor = Monitor {
@@ -60,7 +76,6 @@ impl<'a> Monitor<'a> {
         monitor.version = monitor
             .read_greeting()
             .map_err(|error| failure(dir, "the handshake", error))?;
-        monitor.execute("qmp_capabilities", json!({}))?;
         Ok(monitor)
     }
 

@@ -204,3 +204,19 @@ fn bytes_after_the_deadline_do_not_prolong_an_answer() {
     qemu.write_all(b" ").unwrap();
     assert!(Answer(ours.take(10), Instant::now()).read(&mut [0]).is_err());
 }
+
+#[test]
+fn a_qemu_that_hangs_in_a_second_accept_gets_another_connection() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = RuntimeRoot::new(root.path()).vm("a");
+    dir.create().unwrap();
+    let listener = UnixListener::bind(dir.api_socket()).unwrap();
+    // The thread is not joined, since it would wait forever for a client that connects only once.
+    std::thread::spawn(move || {
+        serve(&listener, |_| {
+            listener.accept().unwrap();
+            json!({})
+        })
+    });
+    Monitor::connect_early(&dir).unwrap();
+}
