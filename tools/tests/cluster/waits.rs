@@ -55,7 +55,13 @@ fn a_slow_disk_and_a_limit_are_named() {
 #[test]
 fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
     let Some(net) = Net::new(3) else { return };
-    let cluster = filled(Plan::on(net));
+    // With a third disk, the rebuild could fetch its data from there, and leave the slow link free.
+    let cluster = with_volume(Plan::on(net).start(3, 2));
+    cluster.attach(1, "v");
+    cluster.run(1, &words("volume create single --size 256M --mirror 1 --near n1"));
+    for volume in ["v", "single"] {
+        cluster.run(1, &words(&format!("bench {volume} --fill --bs 1M --iodepth 4")));
+    }
     let (space, peer) = (cluster.space(1), net::address(2));
     for rule in [
         "qdisc add dev eth0 root handle 1: htb".to_owned(),
@@ -71,11 +77,7 @@ fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
         "the link from n1 to n2",
     );
 
-    cluster.run(1, &words("volume set v --mirror 3"));
-    cluster.wait(1, "the rebuild has begun", |status| {
-        status["volumes"][0]["counters"]["bytes_synced"].as_u64() > Some(0)
-    });
-    // Half of the new copies go to n3. While those are made, the slow link is free.
+    cluster.run(1, &words("volume set single --mirror 2"));
     wait_within(Duration::from_secs(120), "the rebuild is named", || {
         let verdict = verdict(&cluster, "--rw randwrite --rate 2 --iodepth 1");
         verdict.find("spent waiting for a rebuild or move that uses the same disks")
