@@ -1,9 +1,11 @@
 //! A cluster on this machine, each with its own process, port, directory and disk.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use unibody_client::Client;
 use unibody_jobs::drill::Machines;
 
@@ -22,6 +24,31 @@ pub(crate) struct Cluster {
     nodes: Vec<Option<Process>>,
     /// The API of the first node.
     pub(crate) client: Client,
+    _ports: Vec<Port>,
+}
+
+/// A port of loopback that the kernel gives to no other socket, also while its node is down.
+struct Port {
+    address: SocketAddr,
+    /// It is bound and does not listen, so the node's listener can share its port.
+    _socket: OwnedFd,
+}
+
+impl Port {
+    fn reserve() -> Result<Self> {
+        let socket = net::socket_with(
+            AddressFamily::INET,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
+        net::sockopt::set_socket_reuseaddr(&socket, true)?;
+        net::bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
+        Ok(Port {
+            address: net::getsockname(&socket)?.try_into()?,
+            _socket: socket,
+        })
+    }
 }
 
 pub(crate) fn name(node: usize) -> String {
@@ -34,19 +61,10 @@ impl Cluster {
         for node in 0..count {
             unibody_control::disks::format_disk(&disk(dir, node), Some(DISK_BYTES), None, true)?;
         }
-        // The ports are reserved together, so that they differ. If another program takes one before the node does, the
-        // demo ends with an error.
-        let listeners: Vec<_> = (0..count)
-            .map(|_| TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()?;
-        let ports: Vec<_> = listeners
-            .iter()
-            .map(TcpListener::local_addr)
-            .collect::<Result<_, _>>()?;
-        drop(listeners);
+        let ports: Vec<Port> = (0..count).map(|_| Port::reserve()).collect::<Result<_>>()?;
         let start = |node: usize, how: &[&str]| {
             let text = |path: PathBuf| path.display().to_string();
-            let (name, listen, disk) = (name(node), ports[node].to_string(), text(disk(dir, node)));
+            let (name, listen, disk) = (name(node), ports[node].address.to_string(), text(disk(dir, node)));
             let (home, core) = (text(home(dir, node)), cores[node % cores.len()].to_string());
             let flags = [
                 "--dir", &home, "--name", &name, "--listen", &listen, "--disk", &disk,
@@ -73,6 +91,7 @@ impl Cluster {
             dir: dir.to_path_buf(),
             nodes: nodes.into_iter().map(Some).collect(),
             client: client_of(&home(dir, 0))?,
+            _ports: ports,
         };
         wait("all nodes are voters", || {
             let status = cluster.client.status()?;
@@ -151,4 +170,28 @@ pub(crate) fn disk(dir: &Path, node: usize) -> PathBuf {
 
 pub(super) fn log(dir: &Path, node: usize) -> PathBuf {
     dir.join(format!("n{}.log", node + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn a_port_stays_reserved_while_its_node_comes_and_goes() {
+        let port = Port::reserve().unwrap();
+        for _ in 0..2 {
+            assert!(
+                TcpStream::connect(port.address).is_err(),
+                "a node that is down refuses"
+            );
+            let other = net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+            assert_eq!(
+                net::bind(&other, &port.address),
+                Err(rustix::io::Errno::ADDRINUSE)
+            );
+            let _node = TcpListener::bind(port.address).unwrap();
+        }
+    }
 }
