@@ -48,7 +48,7 @@ pub(crate) fn replica(volume: u32) -> ChunkRef {
 
 /// The keyring of a node that knows only a first secret, which repeats this digit.
 pub(crate) fn keyring(digit: char) -> Keyring {
-    Keyring::new(vec![ClusterSecret::first(&String::from(digit).repeat(64))], false)
+    Keyring::new(vec![ClusterSecret::first(&String::from(digit).repeat(64))])
 }
 
 /// The settings of a new member of Raft that has no memory for VMs.

@@ -2,7 +2,6 @@
 //!
 //! A simple model replaces the control state: all nodes share one configuration, and every allowed change is committed.
 
-#![allow(dead_code, reason = "the benchmark `wire` uses a part of this")]
 
 #[path = "cluster/relay.rs"]
 pub(crate) mod relay;
@@ -28,9 +27,7 @@ use unibody_dataplane::plane::{
     DiskIndex, DiskService, DiskUp, Event, Lane, LinkStatus, Plane, QueueKey, VolumeIndex,
 };
 use unibody_dataplane::store::{FormatOptions, OpenOptions, Store};
-use unibody_dataplane::wire::handshake::{
-    Counts, Handshake, HandshakeError, Incarnation, Local, NodeId, PARAMS, Peer, Purpose, Token,
-};
+use unibody_dataplane::wire::handshake::{Incarnation, NodeId, PARAMS, Params, Peer, SessionKey};
 use unibody_dataplane::wire::record::{Direction, RECORDS_PER_KEY, Secrets};
 
 /// Time for each thing that a test waits for.
@@ -54,39 +51,40 @@ fn random() -> u128 {
     u128::from_le_bytes(bytes)
 }
 
-pub(crate) fn local(node: u64, incarnation: Incarnation, secret: &str) -> Local {
-    let mut nonce = [0; 32];
-    nonce[..16].copy_from_slice(&random().to_le_bytes());
-    nonce[16..].copy_from_slice(&random().to_le_bytes());
-    Local {
-        node: NodeId(node),
-        incarnation,
-        token: Token::new(secret.as_bytes()),
-        nonce,
-    }
-}
 
-/// Runs a handshake of version 1.
-pub(crate) fn shake_hands(socket: &mut TcpStream, mut handshake: Handshake) -> Result<Peer, HandshakeError> {
+/// Stands in for the control plane's handshake: both ends say who they are, and derive the keys from a random number of each.
+/// A dialer has parameters. The keys change after a few records.
+pub(crate) fn shake_hands(
+    socket: &mut TcpStream,
+    node: u64,
+    incarnation: Incarnation,
+    dials: Option<Params>,
+) -> std::io::Result<Peer> {
+    let (own, params) = (random(), dials.unwrap_or([0; PARAMS]));
+    let numbers = [u128::from(node), incarnation.0, own].map(u128::to_le_bytes);
+    socket.write_all(&[numbers.as_flattened(), &params].concat())?;
     socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-    socket.write_all(&handshake.output())?;
-    while handshake.wants() > 0 {
-        let mut bytes = vec![0; handshake.wants()];
-        socket.read_exact(&mut bytes)?;
-        let taken = handshake.input(&bytes);
-        socket.write_all(&handshake.output())?;
-        taken?;
-    }
+    let (mut numbers, mut params) = ([[0; 16]; 3], [0; PARAMS]);
+    socket.read_exact(numbers.as_flattened_mut())?;
+    socket.read_exact(&mut params)?;
     socket.set_read_timeout(None)?;
-    Ok(handshake.finish().unwrap())
+    let [node, incarnation, other] = numbers.map(u128::from_le_bytes);
+    let key = *blake3::hash(&(own ^ other).to_le_bytes()).as_bytes();
+    let direction = |of_dialer| Direction(key.map(|byte| byte ^ u8::from(of_dialer)), RECORDS_PER_KEY - 100);
+    Ok(Peer {
+        node: NodeId(node as u64),
+        incarnation: Incarnation(incarnation),
+        params,
+        key: SessionKey(key),
+        secrets: Secrets {
+            send: direction(dials.is_some()),
+            receive: direction(dials.is_none()),
+        },
+    })
 }
 
 /// The state that all nodes share.
 pub(crate) struct Cluster {
-    /// New connections are not encrypted.
-    pub(crate) is_plain: AtomicBool,
-    /// New connections are accepted as if one end were a release without lanes.
-    pub(crate) has_no_lanes: AtomicBool,
     /// The address of each node.
     pub(crate) addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     pub(crate) config: Mutex<VolumeConfig>,
@@ -126,21 +124,12 @@ impl Cluster {
             salvage: None,
         };
         Arc::new(Cluster {
-            is_plain: false.into(),
-            has_no_lanes: false.into(),
             addresses: Mutex::default(),
             config: Mutex::new(config),
             changes: Mutex::default(),
         })
     }
 
-    /// Adds secrets as TLS would. Their keys change soon.
-    fn encrypt(&self, peer: Peer, has_dialed: bool) -> Peer {
-        let [send, receive] = [has_dialed, !has_dialed]
-            .map(|end| Direction(peer.key.0.map(|byte| byte ^ u8::from(end)), RECORDS_PER_KEY - 100));
-        let secrets = (!self.is_plain.load(Ordering::SeqCst)).then_some(Secrets { send, receive });
-        Peer { secrets, ..peer }
-    }
 
     fn decide(&self, proposal: Proposal) -> Outcome {
         let mut config = self.config.lock().unwrap();
@@ -197,7 +186,6 @@ pub(crate) struct Node {
     pub(crate) plane: Arc<Plane>,
     /// The address on which it listens.
     pub(crate) address: SocketAddr,
-    pub(crate) handshakes: Arc<Counts>,
     stopped: Arc<AtomicBool>,
 }
 
@@ -213,32 +201,20 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         cluster.addresses.lock().unwrap().insert(NodeId(id), address);
-        let (stopped, handshakes) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
+        let stopped = Arc::new(AtomicBool::new(false));
         {
-            let cluster = Arc::clone(cluster);
-            let (plane, stopped, handshakes) = (
-                Arc::downgrade(&plane),
-                Arc::clone(&stopped),
-                Arc::clone(&handshakes),
-            );
-            std::thread::spawn(move || {
+            let (plane, stopped) = (Arc::downgrade(&plane), Arc::clone(&stopped));
+std::thread::spawn(move || {
                 for socket in listener.incoming() {
                     if stopped.load(Ordering::SeqCst) {
                         return;
                     }
-                    let (plane, handshakes, cluster) =
-                        (plane.clone(), Arc::clone(&handshakes), Arc::clone(&cluster));
-                    let local = local(id, incarnation, "secret");
-                    std::thread::spawn(move || {
-                        let Ok(mut socket) = socket else { return };
-                        let shake = Handshake::listen(local, &[(Purpose::Data, [0; PARAMS])]);
-                        let outcome = shake_hands(&mut socket, shake);
-                        handshakes.count(&outcome);
-                        if let (Ok(mut peer), Some(plane)) = (outcome, plane.upgrade()) {
-                            if cluster.has_no_lanes.load(Ordering::SeqCst) {
-                                peer.params[2..].fill(0);
-                            }
-                            plane.accept(socket, cluster.encrypt(peer, false)).ok();
+                    let plane = plane.clone();
+std::thread::spawn(move || {
+let Ok(mut socket) = socket else { return };
+let outcome = shake_hands(&mut socket, id, incarnation, None);
+if let (Ok(peer), Some(plane)) = (outcome, plane.upgrade()) {
+plane.accept(socket, peer).ok();
                         }
                     });
                 }
@@ -272,7 +248,6 @@ impl Node {
             id: NodeId(id),
             plane,
             address,
-            handshakes,
             stopped,
         }
     }
@@ -356,14 +331,11 @@ fn dial(
     while !stopped.load(Ordering::SeqCst) {
         let Some(plane) = plane.upgrade() else { return };
         let address = cluster.addresses.lock().unwrap().get(&node).copied();
-        let local = local(id, incarnation, "secret");
         if let Some(address) = address
             && let Ok(mut socket) = TcpStream::connect(address)
-            && let Ok(peer) = shake_hands(
-                &mut socket,
-                Handshake::dial(local, Purpose::Data, lane.params(), Some(node)),
-            )
-            && plane.dialed(socket, cluster.encrypt(peer, true), lane).is_ok()
+            && let Ok(peer) = shake_hands(&mut socket, id, incarnation, Some(lane.params()))
+&& peer.node == node
+&& plane.dialed(socket, peer, lane).is_ok()
         {
             return;
         }

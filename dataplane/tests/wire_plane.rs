@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, Lane};
-use unibody_dataplane::wire::handshake::{
-    self, Handshake, HandshakeError, Incarnation, NodeId, Purpose, Refusal,
-};
+use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
+use unibody_dataplane::wire::handshake::{Incarnation, NodeId, SessionKey};
+use unibody_dataplane::wire::record::{Cipher, HEADER, SEALED_MAX};
 
 use crate::cluster::relay::{Relay, Tamper};
-use crate::cluster::{Client, Cluster, Device, Node, faulty_disk, local, memory_disk, mix, wait_until};
+use crate::cluster::{Client, Cluster, Device, Node, faulty_disk,  memory_disk, mix, wait_until};
 
 const SIZE: u64 = 64 << 20;
 const BLOCKS: usize = (SIZE / 4096) as usize;
@@ -200,39 +200,81 @@ fn bytes_that_are_changed_repeated_or_dropped_on_the_way_lose_no_write() {
     );
 }
 
-/// Connects to node `to` as node 9, with this secret.
-fn intruder(to: &Node, secret: &str) -> Result<(TcpStream, handshake::Peer), HandshakeError> {
-    let mut socket = TcpStream::connect(to.address).unwrap();
-    let local = local(9, Incarnation(9), secret);
-    let shake = Handshake::dial(local, Purpose::Data, Lane::default().params(), None);
-    let peer = crate::cluster::shake_hands(&mut socket, shake)?;
-    Ok((socket, peer))
+/// A connection of node 9 that sends any bytes.
+struct Intruder {
+    socket: TcpStream,
+    key: SessionKey,
+    send: Cipher,
+    receive: Cipher,
+    theirs: Sequence,
+    /// What was received and is not read yet.
+    opened: Vec<u8>,
+}
+
+impl Intruder {
+    fn connect(to: &Node, lane: Lane) -> Self {
+        let mut socket = TcpStream::connect(to.address).unwrap();
+        let peer = crate::cluster::shake_hands(&mut socket, 9, Incarnation(9), Some(lane.params())).unwrap();
+        socket.set_read_timeout(Some(crate::cluster::TIMEOUT)).unwrap();
+        Intruder {
+            socket,
+            key: peer.key,
+            send: Cipher::new(&peer.secrets.send),
+            receive: Cipher::new(&peer.secrets.receive),
+            theirs: Sequence::new(&peer.key, false),
+            opened: Vec::new(),
+        }
+    }
+
+    fn send(&mut self, bytes: &[u8]) {
+        let mut record = vec![0; SEALED_MAX];
+        record[HEADER..][..bytes.len()].copy_from_slice(bytes);
+        let end = self.send.seal(&mut record, bytes.len());
+        self.socket.write_all(&record[..end]).unwrap();
+    }
+
+    fn read(&mut self, len: usize) -> Option<Vec<u8>> {
+        while self.opened.len() < len {
+            let mut record = vec![0; HEADER];
+            self.socket.read_exact(&mut record).ok()?;
+            record.resize(HEADER + usize::from(u16::from_be_bytes([record[3], record[4]])), 0);
+            self.socket.read_exact(&mut record[HEADER..]).unwrap();
+            let (content, _) = self.receive.open(&mut record).unwrap();
+            self.opened.extend(&record[..content]);
+        }
+        Some(self.opened.drain(..len).collect())
+    }
+
+    /// The header of the next frame, or `None` at the end of the connection.
+    fn next(&mut self) -> Option<Head> {
+        let bytes = self.read(HEAD)?.try_into().unwrap();
+        let head = Head::decode(&mut self.theirs, &bytes).unwrap();
+        self.read(head.body as usize).map(|_| head)
+    }
 }
 
 #[test]
 fn an_invalid_message_ends_only_its_own_connection() {
-    use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
     let cluster = Cluster::new(SIZE, &uuids(2));
-    cluster.is_plain.store(true, Ordering::SeqCst);
+    
     let nodes = nodes(&cluster, 2, 1);
     let (_device, mut client) = serve(&nodes[0], &cluster, 2);
-    let frame = |peer: &handshake::Peer, kind: Kind, change: &dyn Fn(&mut Head)| {
+    let frame = |peer: &Intruder, kind: Kind, change: &dyn Fn(&mut Head)| {
         let mut head = Head::new(kind);
         change(&mut head);
         let mut bytes = [0; HEAD];
         head.encode(&mut Sequence::new(&peer.key, true), &mut bytes);
         bytes.to_vec()
     };
-    let ended = |what: &dyn Fn(&handshake::Peer) -> Vec<u8>, half: bool| {
-        let (mut socket, peer) = intruder(&nodes[1], "secret").unwrap();
+    let ended = |what: &dyn Fn(&Intruder) -> Vec<u8>, half: bool| {
+        let mut peer = Intruder::connect(&nodes[1], Lane::default());
         // Wait for the greeting first, because any earlier message is refused.
-        let mut greeting = [0; HEAD];
-        socket.read_exact(&mut greeting).unwrap();
-        socket.write_all(&what(&peer)).unwrap();
+        peer.next().unwrap();
+        peer.send(&what(&peer));
+        let mut socket = peer.socket;
         if half {
             socket.shutdown(std::net::Shutdown::Write).unwrap();
         }
-        socket.set_read_timeout(Some(crate::cluster::TIMEOUT)).unwrap();
         // Read until the connection ends. There is a reset if the node has not read all data.
         let mut rest = Vec::new();
         match socket.read_to_end(&mut rest) {
@@ -264,24 +306,11 @@ fn an_invalid_message_ends_only_its_own_connection() {
     let link = found.iter().find(|link| link.node == NodeId(9)).unwrap();
     assert!(link.counts.bad_frames >= 4, "{link:?}");
     // A valid request to a disk that does not exist gets an answer.
-    let (mut socket, peer) = intruder(&nodes[1], "secret").unwrap();
-    let mut theirs = Sequence::new(&peer.key, false);
-    let mut next = |socket: &mut TcpStream| {
-        let mut bytes = [0; HEAD];
-        socket.read_exact(&mut bytes).unwrap();
-        let head = Head::decode(&mut theirs, &bytes).unwrap();
-        let mut body = vec![0; head.body as usize];
-        socket.read_exact(&mut body).unwrap();
-        head
-    };
-    assert_eq!(next(&mut socket).kind, Kind::Disk);
-    assert_eq!(next(&mut socket).kind, Kind::Welcome);
-    socket
-        .write_all(&frame(&peer, Kind::Flush, &|head| {
-            (head.disk, head.tag) = (77, 5)
-        }))
-        .unwrap();
-    let answer = next(&mut socket);
+    let mut peer = Intruder::connect(&nodes[1], Lane::default());
+    assert_eq!(peer.next().unwrap().kind, Kind::Disk);
+    assert_eq!(peer.next().unwrap().kind, Kind::Welcome);
+    peer.send(&frame(&peer, Kind::Flush, &|head| (head.disk, head.tag) = (77, 5)));
+    let answer = peer.next().unwrap();
     assert_eq!((answer.kind, answer.tag, answer.flags), (Kind::Refused, 5, 4));
     assert_eq!(answer.credits, 1);
     // The owner's link is not affected.
@@ -292,24 +321,6 @@ fn an_invalid_message_ends_only_its_own_connection() {
     assert_eq!(links.iter().map(|link| link.counts.sessions).sum::<u64>(), 1);
 }
 
-#[test]
-fn a_connection_without_the_token_is_refused_before_it_reaches_a_reactor() {
-    let cluster = Cluster::new(SIZE, &uuids(1));
-    let node = Node::start(1, &cluster, 1);
-    let refused = intruder(&node, "guess").map(drop);
-    assert!(matches!(refused, Err(HandshakeError::WrongToken)), "{refused:?}");
-    let mut socket = TcpStream::connect(node.address).unwrap();
-    socket.write_all(&[7; 16]).unwrap();
-    let mut told = [0; 16];
-    socket.read_exact(&mut told).unwrap();
-    assert_eq!(told[9], Refusal::Malformed as u8);
-    drop(socket);
-    wait_until("both are counted", || {
-        let counts = node.handshakes.now();
-        counts.wrong_token == 1 && counts.malformed == 1
-    });
-    assert_eq!(node.links(), []);
-}
 
 #[test]
 fn idle_links_let_reactors_sleep() {
@@ -393,11 +404,10 @@ fn lanes_pass_no_mailbox_and_follow_a_peer_through_its_restarts() {
     let mut peer = peer_with_two_disks(&cluster, 2, 7);
     owner.plane.add_node(peer.id).unwrap();
     let (_device, mut client) = serve(&owner, &cluster, 3);
-    // More reactors, fewer, a release without lanes, and the upgrade from it.
-    for (boot, reactors, lanes) in [(8, 3, 3), (9, 2, 2), (10, 2, 1), (11, 2, 2)] {
+    // The peer returns with more reactors, and then with fewer. It has a lane for each.
+for (boot, lanes) in [(8, 3), (9, 2), (10, 1), (11, 2)] {
         peer.kill();
-        cluster.has_no_lanes.store(lanes == 1, Ordering::SeqCst);
-        peer = peer_with_two_disks(&cluster, reactors, boot);
+        peer = peer_with_two_disks(&cluster, lanes, boot);
         wait_until("the new disks are in sync", || {
             client.load(true, 1, 1);
             let config = cluster.config.lock().unwrap();
@@ -408,10 +418,7 @@ fn lanes_pass_no_mailbox_and_follow_a_peer_through_its_restarts() {
         client.load(true, 100, 1);
         let used = peer.links().into_iter().filter(|link| link.counts.requests > 0);
         assert_eq!(used.count(), lanes.min(2));
-        match lanes {
-            1 => assert!(mailed(&peer) >= 100),
-            _ => assert_eq!(mailed(&peer), 0),
-        }
+        assert_eq!(mailed(&peer), 0);
     }
     client.flush();
     lose_disk(&owner);
@@ -448,33 +455,23 @@ fn lanes_that_break_during_writes_lose_no_data() {
 }
 
 #[test]
-fn lanes_share_disks_and_credits_but_an_older_dialer_gets_all() {
-    use unibody_dataplane::wire::frame::{HEAD, Head, Kind, Sequence};
+fn lanes_share_disks_and_credits() {
     let cluster = Cluster::new(SIZE, &uuids(3));
-    cluster.is_plain.store(true, Ordering::SeqCst);
+    
     let node = peer_with_two_disks(&cluster, 3, 7);
     // The disks, lanes and credits that the node announces.
-    let greeting = |params: handshake::Params| {
-        let mut socket = TcpStream::connect(node.address).unwrap();
-        let shake = Handshake::dial(local(9, Incarnation(9), "secret"), Purpose::Data, params, None);
-        let peer = crate::cluster::shake_hands(&mut socket, shake).unwrap();
-        let (mut sequence, mut disks) = (Sequence::new(&peer.key, false), Vec::new());
+    let lane = |number| {
+        let mut peer = Intruder::connect(&node, Lane { reactor: 0, number });
+        let mut disks = Vec::new();
         loop {
-            let mut bytes = [0; HEAD];
-            socket.read_exact(&mut bytes).ok()?;
-            let head = Head::decode(&mut sequence, &bytes).unwrap();
+            let head = peer.next()?;
             if head.kind == Kind::Welcome {
                 return Some((disks, head.disk, head.credits));
             }
-            socket.read_exact(&mut vec![0; head.body as usize]).unwrap();
             disks.push(head.disk);
         }
     };
-    let lane = |number| greeting(Lane { reactor: 0, number }.params());
-    for _ in 0..2 {
-        assert_eq!(greeting([0; handshake::PARAMS]), Some((vec![2, 3], 0, 256)));
-        assert_eq!(lane(0), Some((vec![3], 3, 170)));
-    }
+    assert_eq!(lane(0), Some((vec![3], 3, 170)));
     assert_eq!(lane(1), Some((vec![], 3, 170)));
     assert_eq!(lane(2), Some((vec![2], 3, 170)));
     assert_eq!(lane(3), None);

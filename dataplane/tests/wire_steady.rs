@@ -14,14 +14,11 @@ fn requests_with_a_remote_replica_do_not_allocate() {
         return;
     }
     let cluster = Cluster::new(SIZE, &[DiskUuid(1), DiskUuid(2)]);
-    cluster
-        .has_no_lanes
-        .store(true, std::sync::atomic::Ordering::SeqCst);
     let first = Node::start(1, &cluster, 1);
-    let second = Node::start(2, &cluster, 2);
+    let second = Node::start(2, &cluster, 9);
     for (node, id) in [(&first, 1), (&second, 2)] {
-        // The disk of the second node is on another reactor than the link.
-        let (up, service) = memory_disk(if id == 2 { 3 } else { 0 }, id, 7);
+        // The disk of the second node is on its ninth reactor, at which no lane ends.
+        let (up, service) = memory_disk(if id == 2 { 8 } else { 0 }, id, 7);
         node.plane.add_disk(up, service).unwrap();
     }
     first.plane.add_node(second.id).unwrap();
@@ -61,4 +58,4 @@ fn requests_with_a_remote_replica_do_not_allocate() {
 }
 
 /// Names of the reactors' threads. Both nodes use the same names.
-const NAMES: [&str; 2] = ["reactor0", "reactor1"];
+const NAMES: [&str; 2] = ["reactor0", "reactor8"];

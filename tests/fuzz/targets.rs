@@ -31,7 +31,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("vm_spec", unibody_vmm_adapter::fuzz_spec),
     ("wire_asker", unibody_dataplane::wire::fuzz::wire_asker),
     ("wire_frame", unibody_dataplane::wire::fuzz::wire_frame),
-    ("wire_handshake", unibody_dataplane::wire::fuzz::wire_handshake),
+    ("wire_record", unibody_dataplane::wire::fuzz::wire_record),
     ("wire_server", unibody_dataplane::wire::fuzz::wire_server),
 ];
 

@@ -51,7 +51,7 @@ pub(crate) fn path(kind: &str, name: &str, rest: &str) -> String {
 }
 
 impl Client {
-    /// The client for `HOST:PORT`. With `https://` in front, a node without TLS is refused; with `http://`, TLS is not tried.
+    /// The client for `HOST:PORT`. It uses TLS, unless the address begins with `http://`.
     pub fn new(address: &str, token: &str) -> Self {
         Client::with(address, Credentials::new(token))
     }
@@ -61,8 +61,7 @@ impl Client {
         let (security, address) = match given.split_once("://") {
             Some(("https", address)) => (Security::Tls, address),
             Some(("http", address)) => (Security::Plain, address),
-            _ if !credentials.may_be_sent_plain() => (Security::Tls, given),
-            _ => (Security::TlsIfSupported, given),
+            _ => (Security::Tls, given),
         };
         Client {
             address: address.trim_end_matches('/').to_owned(),

@@ -1,11 +1,9 @@
 //! Connects to the API of a node, for the program and for other nodes.
 //!
-//! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster. Nodes of the first
-//! release do not speak TLS, and only other nodes fall back to plain HTTP for them.
+//! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster. 
 
-use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, StreamOwned};
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
@@ -16,16 +14,12 @@ use ureq::unversioned::transport::{
 
 use crate::tls;
 
-/// The beginning of an API token that a rotation has made. All nodes of its cluster speak TLS.
-pub const TLS_ONLY: &str = "tls-";
 
 /// Whether a connection is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Security {
     /// Always.
     Tls,
-    /// Unless the node answers the handshake in another protocol. Then plain HTTP is used, with a warning.
-    TlsIfSupported,
     /// Never.
     Plain,
 }
@@ -34,7 +28,7 @@ pub enum Security {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untrusted {
     /// The answer was not TLS.
-    #[error("it does not speak TLS: if it is a node of an older version, upgrade it")]
+    #[error("it does not speak TLS: check the address")]
     NoTls,
     /// The cluster's authority has not signed the certificate.
     #[error(
@@ -85,8 +79,6 @@ pub struct Credentials {
     pub node_proof: String,
     /// The settings of TLS.
     pub tls: Arc<ClientConfig>,
-    /// The addresses for which plain HTTP was reported.
-    warned: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Credentials {
@@ -96,7 +88,6 @@ impl Credentials {
             token: token.to_owned(),
             node_proof: String::new(),
             tls: tls::client(token),
-            warned: Arc::default(),
         }
     }
 
@@ -113,10 +104,6 @@ impl Credentials {
         tls::key_in(&self.token).is_none()
     }
 
-    /// Whether these are the credentials of a node whose peers may be too old for TLS. A user has to ask for plain HTTP.
-    pub fn may_be_sent_plain(&self) -> bool {
-        !self.node_proof.is_empty() && !self.token.starts_with(TLS_ONLY)
-    }
 
     /// The certificate of the cluster, as PEM.
     pub fn certificate(&self) -> String {
@@ -132,7 +119,6 @@ impl Credentials {
     pub fn agent(&self, config: ureq::config::Config, security: Security) -> ureq::Agent {
         let connector = NodeConnector {
             tls: Arc::clone(&self.tls),
-            warned: Arc::clone(&self.warned),
             security,
         };
         ureq::Agent::with_parts(config, connector, NodeResolver)
@@ -158,7 +144,6 @@ impl Resolver for NodeResolver {
 #[derive(Debug)]
 struct NodeConnector {
     tls: Arc<ClientConfig>,
-    warned: Arc<Mutex<BTreeSet<String>>>,
     security: Security,
 }
 
@@ -172,29 +157,12 @@ impl Connector for NodeConnector {
 
 impl NodeConnector {
     fn open(&self, details: &ConnectionDetails) -> Result<Box<dyn Transport>, ureq::Error> {
-        let tcp = || -> Result<Box<dyn Transport>, ureq::Error> {
-            let tcp = TcpConnector::default().connect(details, None::<()>)?;
-            Ok(Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?))
-        };
-        if self.security == Security::Plain {
-            return tcp();
-        }
-        let error = match self.handshake(tcp()?, details) {
-            Ok(encrypted) => return Ok(Box::new(encrypted)),
-            Err(error) => error,
-        };
-        if self.security == Security::Tls || Untrusted::of(&error) != Some(Untrusted::NoTls) {
-            return Err(error.into());
-        }
-        let address = details.uri.authority().map_or("", |address| address.as_str());
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned.insert(address.to_owned()) {
-            tracing::warn!(
-                "the node at {address} does not speak TLS, so requests and the API token are sent unencrypted: upgrade it"
-            );
-        }
-        drop(warned);
-        tcp()
+        let tcp = TcpConnector::default().connect(details, None::<()>)?;
+let tcp = Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?);
+Ok(match self.security {
+Security::Plain => tcp,
+Security::Tls => Box::new(self.handshake(tcp, details)?),
+})
     }
 
     fn handshake(&self, tcp: Box<dyn Transport>, details: &ConnectionDetails) -> io::Result<Encrypted> {

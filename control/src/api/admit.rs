@@ -130,13 +130,6 @@ pub(super) async fn read_body(
     }
 }
 
-/// Whether the cluster has, or may have, nodes of versions that take its first API token without TLS.
-fn takes_plain_token(api: &Api) -> bool {
-    let (keyring, format) = (api.cluster.keyring(), api.cluster.view().state.format);
-    // A cluster that was just founded has no format yet.
-    let is_old = !keyring.requires_tls() || (FORMAT_WITH_KEYS..FORMAT_WITH_SAFE_DEFAULTS).contains(&format);
-    is_old && keyring.secret().rotation == 0
-}
 
 /// Checks the credential of a request, and adds its [`Identity`] and its [`Permit`] unless the route needs none.
 fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
@@ -173,7 +166,7 @@ fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {
                 "this path does not support the method: see /v1/openapi.json".into(),
             ));
         }
-        (_, Credential::ApiToken) if !is_exposed(head) || takes_plain_token(&permit.api) => {}
+        (_, Credential::ApiToken) if !is_exposed(head) => {}
         _ if is_exposed(head) => return Err(exposed()),
         (Some(Need::Fresh(_)), Credential::Task(_)) => {
             return Err(forbidden("a task does not change credentials"));

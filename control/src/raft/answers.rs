@@ -40,9 +40,7 @@ impl Core {
         stream: tokio::net::TcpStream,
         purposes: &[Purpose],
     ) -> Option<Connection> {
-        let outcome = self.me.accept(stream, purposes).await;
-        self.handshakes.count(&outcome);
-        outcome.ok().flatten()
+        self.me.accept(stream, purposes).await.ok().flatten()
     }
 
     pub(super) async fn serve(self: Arc<Self>, connection: Connection) {
@@ -93,10 +91,6 @@ impl net::Serve for Core {
             // available.
             return Reply::Busy(why);
         }
-        if matches!(call, Call::Join { .. }) && self.view().state.nodes.len() == 1 {
-            // A cluster that was just founded would otherwise keep the oldest format until the new node has a lease.
-            self.raise_format().await;
-        }
         if matches!(call, Call::Append { .. }) {
             self.appends.fetch_add(1, Ordering::Relaxed);
         }
@@ -140,17 +134,8 @@ impl net::Serve for Core {
             },
             Call::Join {
                 format,
-                command,
-                knows,
-            } => match refuse_format(format) {
+                command, .. } => match refuse_format(format) {
                 Some(reply) => reply,
-                None if knows < self.view().state.format => {
-                    let needed = self.view().state.format;
-                    Reply::Busy(format!(
-                        "its program supports format {knows} of the control state, but the cluster uses format {needed}: \
-                         use the program that the other nodes run"
-                    ))
-                }
                 None if *self.catching_up.borrow() => Reply::Busy(CATCHING_UP.into()),
                 None => match &command {
                     Command::AddNode { node, .. } if *node == from => {

@@ -80,7 +80,7 @@ impl Cluster {
         })
     }
 
-    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         let runtime = self
             .runtime
             .as_ref()

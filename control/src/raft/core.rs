@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 use openraft::rt::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
-use unibody_dataplane::wire::handshake::Counts;
 use unibody_state::NodeId;
 
 use super::client::Network;
@@ -66,8 +65,6 @@ pub(super) struct Core {
     pub(super) resigns: watch::Sender<bool>,
     /// By node, as learnt from its requests for a lease: its process, and the newest format that its program supports.
     formats: Mutex<BTreeMap<NodeId, (u128, u32)>>,
-    /// The nodes that this leader has not heard from for `Timing::dead_after`.
-    dead_nodes: Mutex<std::collections::BTreeSet<NodeId>>,
     /// Why this node cannot become or stay a member, once that is final.
     pub(super) refused: watch::Sender<Option<Arc<ClusterError>>>,
     pub(super) join_progress: watch::Sender<JoinProgress>,
@@ -82,7 +79,6 @@ pub(super) struct Core {
     pub(super) short: Mutex<BTreeMap<NodeId, Instant>>,
     pub(super) inbound: Arc<AtomicUsize>,
     pub(super) introductions: Semaphore,
-    pub(super) handshakes: Counts,
     /// The number of appends and heartbeats that leaders have sent to this process.
     pub(super) appends: AtomicU64,
     pub(super) answered: AtomicU64,
@@ -105,7 +101,8 @@ impl Core {
         let processes = store.record_process(Process(options.incarnation)).await;
         let processes = processes.map_err(unreadable)?;
         let key = store.private_key().await.map_err(unreadable)?;
-        let me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
+        let mut me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
+me.knows = options.knows;
         let peers = Arc::new(Peers::new(me.clone(), options.gate.clone()));
         let (sender, views) = watch::channel(Arc::new(View::new(&machine, Changes::default())));
         let raft = Raft::new(
@@ -155,7 +152,6 @@ impl Core {
             leases: Mutex::default(),
             unleased: watch::Sender::default(),
             formats: Mutex::default(),
-            dead_nodes: Mutex::default(),
             refused: watch::Sender::new(None),
             join_progress: watch::Sender::default(),
             edited: watch::Sender::default(),
@@ -165,7 +161,6 @@ impl Core {
             short: Mutex::default(),
             inbound: Arc::default(),
             introductions: Semaphore::new(INTRODUCTIONS_MAX),
-            handshakes: Counts::default(),
             appends: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
@@ -299,9 +294,6 @@ impl Core {
         self.formats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn dead_nodes(&self) -> MutexGuard<'_, std::collections::BTreeSet<NodeId>> {
-        self.dead_nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 
     pub(super) fn notices(&self) -> Vec<String> {
         let edited = self.edited.borrow().clone();
@@ -321,7 +313,8 @@ impl Core {
         ]
         .into_iter()
         .flatten()
-        .chain(self.link_notices())
+        .chain(self.outdated_notices())
+.chain(self.link_notices())
         .collect()
     }
 
@@ -343,7 +336,6 @@ impl Core {
                 .err()
                 .map(|error| error.to_string())
                 .or_else(|| self.store.trouble()),
-            handshakes: self.handshakes.now(),
             proposals: (
                 self.answered.load(Ordering::Relaxed),
                 self.unknown.load(Ordering::Relaxed),

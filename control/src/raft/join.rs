@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::rt::WatchReceiver;
-use unibody_state::{Command, FORMAT_WITH_ADDRESSES, FORMAT_WITH_DESCRIBE_NODE, Node};
+use unibody_state::{Command, FORMAT_SERVED, Node};
 
 use super::core::{Core, PAUSE};
 use super::error::{ClusterError, ProposeError};
@@ -107,14 +107,16 @@ impl Core {
                             && record.addresses == options.addresses
                             && record.memory == options.memory
                     };
-                    if view.state.format >= FORMAT_WITH_ADDRESSES && record.web != options.web {
+                    // Below this format the other nodes may not know the commands that describe a node.
+let is_served = view.state.format >= FORMAT_SERVED;
+if is_served && record.web != options.web {
                         let command = Command::SetWebAddresses(me, options.web.clone());
                         // If this fails, the next round tries again.
                         self.propose(self.request(), &command).await.ok();
                     } else if is_current(record) {
                         let known = (record.name.clone(), record.domain.clone(), record.web.clone());
                         let format = view.state.format;
-                        let is_described = self.update_description(record, format).await;
+                        let is_described = !is_served || self.update_description(record).await;
                         let mut views = self.views.clone();
                         // A late proposal of an earlier process may overwrite the record. The next round corrects it.
                         let changed = views.wait_for(|view| {
@@ -180,7 +182,7 @@ impl Core {
 
     /// Asks the cluster to adopt an edited name or domain of this node. Returns false if it did not; a notice then says
     /// why.
-    async fn update_description(&self, record: &Node, format: u32) -> bool {
+    async fn update_description(&self, record: &Node) -> bool {
         let options = &self.options;
         let keys = [
             ("name", &record.name, &options.name),
@@ -200,17 +202,8 @@ impl Core {
                 name: options.name.clone(),
                 domain: options.domain.clone(),
             };
-            why = match format < FORMAT_WITH_DESCRIBE_NODE {
-                true => Some(
-                    "the cluster adopts the change once all of its nodes run a version that supports it"
-                        .to_owned(),
-                ),
-                false => self
-                    .propose(self.request(), &command)
-                    .await
-                    .err()
-                    .map(|error| error.to_string()),
-            };
+            let outcome = self.propose(self.request(), &command).await;
+why = outcome.err().map(|error| error.to_string());
         }
         let notice = why.map(|why| format!("{}: {why}", edited.join("; ")));
         let before = self.edited.send_replace(notice.clone());

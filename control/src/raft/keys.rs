@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibody_state::{Command, FORMAT_WITH_KEYS, KeyCommand, Secret, State};
+use unibody_state::{Command, KeyCommand, Secret, State};
 
 use super::core::{Core, PAUSE};
 use crate::trust::FILE;
@@ -27,6 +27,7 @@ impl Core {
 
     /// A task of its own, so that a disk that hangs delays no rotation.
     pub(super) async fn save_keys(self: Arc<Self>) {
+self.served().await;
         loop {
             let (changed, keyring, dir) = (
                 self.me.keyring.changed(),
@@ -50,12 +51,13 @@ impl Core {
         }
     }
 
-    /// Proposes this node's key once the state can hold it, and a master key of disks. That is there before a disk needs it, so a
+    /// Proposes this node's key, and a master key of disks. That is there before a disk needs it, so a
     /// backup of the state opens disks that are added later.
     pub(super) async fn tell_key(self: Arc<Self>) {
-        let (me, mut views) = (self.me.node, self.views.clone());
+        self.served().await;
+let (me, mut views) = (self.me.node, self.views.clone());
         let missing = |state: &State| {
-            if state.format < FORMAT_WITH_KEYS || !state.nodes.contains_key(&me) {
+            if  !state.nodes.contains_key(&me) {
                 None
             } else if !state.keys.nodes.contains_key(&me) {
                 Some(KeyCommand::Node(me, self.me.public_key().into()))

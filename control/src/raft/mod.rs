@@ -12,6 +12,7 @@
 //! * `links`: which links are bad, and which nodes are sick; `probe`: measures the links, and acts on that; `overload` and `connect`
 //!   tell a lack of processor time from a bad link
 //! * `membership`: which nodes should vote; `lease`: until when a node may rely on its state; `renewal`: how it gets one
+//! * `barrier`: holds a node back while the state has a format in which it does not serve
 //! * `recorder`: proposes this node's events in batches, from `event_queue`
 //!
 //! Invariants:
@@ -26,6 +27,7 @@
 //! Not here: anything about volumes, disks or VMs (`state` has the rules, the agent carries them out).
 
 mod answers;
+mod barrier;
 mod candidacy;
 mod client;
 mod cluster;

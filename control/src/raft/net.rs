@@ -18,7 +18,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteReques
 use serde::{Deserialize, Serialize};
 
 use unibody_dataplane::wire::handshake::{HandshakeError, PARAMS, Purpose, Refusal};
-use unibody_state::{ADDRESSES_MAX, Command, FORMAT_OLDEST, NODES_MAX, NodeId, hex_u128};
+use unibody_state::{ADDRESSES_MAX, Command, NODES_MAX, NodeId, hex_u128};
 
 use super::connect::connect;
 use super::frame::{End, Link};
@@ -74,8 +74,7 @@ pub(super) enum Call {
     Join {
         format: u32,
         command: Command,
-        /// The newest format that the caller's program supports.
-        #[serde(default = "default_format")]
+        /// The newest format that the caller's program supports. Release 0.5.0 has it from here, and later ones from the handshake.
         knows: u32,
     },
     /// To the leader: renew the caller's lease.
@@ -83,38 +82,30 @@ pub(super) enum Call {
         #[serde(with = "hex_u128")]
         incarnation: u128,
         /// The newest format that the caller's program supports.
-        #[serde(default = "default_format")]
         knows: u32,
         /// The file system with the caller's store is nearly full.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         short: bool,
     },
-    /// To the leader: does every node have disk space for changes that users ask for? Released versions close the
-    /// connection when they get this call.
+    /// To the leader: does every node have disk space for changes that users ask for?
     Room,
     /// To the leader: which log index must a state have reached to show everything that is committed by now?
     Read,
     /// To any node: is the caller still a member of the cluster?
     Member,
-    /// To any node: the caller now has these addresses; where are the others? Released versions close the connection
-    /// when they get this call.
+    /// To any node: the caller now has these addresses; where are the others?
     Here {
         addresses: Vec<String>,
     },
-    /// To any node: what is known about the caller's progress? Released versions close the connection when they get
-    /// this call.
+    /// To any node: what is known about the caller's progress?
     Known,
-    /// To any node, since format 13: a probe of the link. The reply has the same padding.
+    /// To any node: a probe of the link. The reply has the same padding.
     Probe {
         report: Report,
         padding: String,
     },
 }
 
-/// The newest format of a caller that does not send the field.
-fn default_format() -> u32 {
-    FORMAT_OLDEST
-}
 
 /// The reply to a call.
 #[derive(Debug, Serialize, Deserialize)]
@@ -214,8 +205,9 @@ pub(super) enum DialError {
 
 /// The frames of a connection, and what its peer has proven.
 fn frames(connection: Connection, end: End) -> (Proof, Link<Stream>) {
-    let (proof, key) = (connection.proof.clone(), connection.peer.key);
-    (proof, Link::new(connection.into_stream(), key, end))
+    let proof = connection.proof.clone();
+let (stream, key) = connection.into_stream();
+(proof, Link::new(stream, key, end))
 }
 
 #[derive(Default)]
@@ -229,7 +221,9 @@ struct Entry {
     next: usize,
     idle: Vec<(Instant, Proof, Link<Stream>)>,
     last_answer: Option<Instant>,
-    links: Arc<AtomicUsize>,
+    /// When its program was last found too old for the cluster.
+    outdated: Option<Instant>,
+ links: Arc<AtomicUsize>,
 }
 
 impl Entry {
@@ -398,10 +392,18 @@ impl Peers {
                 tracing::warn!("{notice}");
             }
         }
-        Ok(frames(dialed?, End::Dialer))
+        if let Some(node) = expect.filter(|_| matches!(dialed, Ok(_) | Err(HandshakeError::Outdated))) {
+self.with(node, |entry| entry.outdated = dialed.is_err().then(Instant::now));
+}
+Ok(frames(dialed?, End::Dialer))
     }
 
-    /// The notice that another node has lately refused this one.
+    /// Whether a node has lately answered with a program that is too old for the cluster.
+pub(super) fn is_outdated(&self, node: NodeId) -> bool {
+self.with(node, |entry| entry.outdated.is_some_and(|at| at.elapsed() < DISTRUST_SHOWN))
+}
+
+/// The notice that another node has lately refused this one.
     pub(super) fn distrust(&self) -> Option<String> {
         let (_, address) = self
             .refused
@@ -488,7 +490,7 @@ impl Peers {
         }
     }
 
-    async fn reach(&self, to: NodeId) -> Result<(Proof, Link<Stream>), String> {
+    pub(super) async fn reach(&self, to: NodeId) -> Result<(Proof, Link<Stream>), String> {
         let mut last = "its address is not known".to_owned();
         let all_addresses = self.with(to, |entry| entry.all_addresses());
         for _ in 0..all_addresses.len() {
@@ -511,8 +513,8 @@ impl Peers {
         Err(last)
     }
 
-    /// Tells the node at an address where this node is, and learns from it where the others are. The handshake
-    /// identifies the other node even if it does not support the call. Returns false if no node answers there.
+    /// Tells the node at an address where this node is, and learns from it where the others are. Returns false if
+    /// no node answers there.
     pub(super) async fn introduce(&self, address: &str, me: &[String], limit: Duration) -> bool {
         let Ok(Ok((peer, mut link))) = tokio::time::timeout(limit, self.dial(address, None, || ())).await
         else {

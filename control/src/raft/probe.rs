@@ -22,8 +22,6 @@ use super::links::{Links, Map, Outcome, Proving, Report, Trouble, Verdict};
 use super::net::{Call, DialError, Reply, exchange};
 use crate::trust::{Proof, Stream};
 
-/// The first format of the control state whose nodes all answer probes.
-const FORMAT_WITH_PROBES: u32 = FORMAT_WITH_VERIFICATION;
 /// Bytes of a large message: more than two jumbo frames.
 const LARGE: usize = 20_000;
 /// Timeout for each half of a probe. It allows for the loss of one SYN, which is sent again after a second.
@@ -145,7 +143,7 @@ impl Core {
             }
             let state = Arc::clone(&self.view().state);
             let mut nodes: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-            nodes.retain(|node| *node != self.identity.node && state.format >= FORMAT_WITH_PROBES);
+            nodes.retain(|node| *node != self.identity.node );
             self.links().set_nodes(&nodes);
             for (_, task) in tasks.extract_if(.., |node, _| !nodes.contains(node)) {
                 task.abort();

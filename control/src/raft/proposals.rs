@@ -166,12 +166,6 @@ impl Core {
             // Nodes that cannot read the command would stop if it were in the log.
             return Written::Busy(Refused::too_new().to_string());
         }
-        if let Command::DiskOut { disk, lost: true } = request.command
-            && !self.protect_old_copies(unibody_state::Disk(disk)).await
-        {
-            let why = "some nodes run an older version of the program, which would erase the older copies of this disk's data: upgrade and start all nodes that still work, and try again after a minute";
-            return Written::Busy(why.into());
-        }
         let Ok(_permit) = self.proposals.try_acquire() else {
             return Written::Busy("the leader is handling too many proposals".into());
         };
@@ -362,10 +356,6 @@ impl Core {
         let term = self.term_led().ok_or(ProposeError::NotLeader)?;
         if self.shuns(node) {
             return Err(ProposeError::Unavailable(SHUNNED.into()));
-        }
-        if self.view().state.nodes.len() == 1 {
-            // A node opens its disks at its first lease. In a new cluster they get the newest format at once.
-            self.raise_format().await;
         }
         let ticket = self.leases().ticket();
         let index = self.confirm_read().await?;

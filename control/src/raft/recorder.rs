@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use unibody_state::{Command, Event, EventKind, FORMAT_WITH_NETWORKS};
+use unibody_state::{Command, Event, EventKind};
 
 use super::core::Core;
 use super::error::ProposeError;
@@ -43,14 +43,7 @@ impl Core {
     }
 
     pub(super) async fn propose_events(self: Arc<Self>) {
-        let mut views = self.views.clone();
-        if views
-            .wait_for(|view| view.state.format >= FORMAT_WITH_NETWORKS)
-            .await
-            .is_err()
-        {
-            return;
-        }
+        self.served().await;
         loop {
             self.recorder.added.notified().await;
             // The last space of a file system is for changes that keep volumes available.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use openraft::ChangeMembers;
 use openraft::rt::WatchReceiver;
-use unibody_state::{Command, Disk, FORMAT_OLDEST, Node, NodeId};
+use unibody_state::{Command, FORMAT_OLDEST, FORMAT_SERVED, Node, NodeId};
 
 use super::Contact;
 use super::core::Core;
@@ -26,17 +26,10 @@ impl Core {
             let term = self.term_led();
             if leading.map(|(term, _)| term) != term {
                 leading = term.map(|term| (term, Instant::now()));
-                self.dead_nodes().clear();
             }
             let Some((_, since)) = leading else { continue };
             self.raise_format().await;
             let view = self.membership_view(since);
-            *self.dead_nodes() = view
-                .nodes
-                .iter()
-                .filter(|(_, health)| health.is_dead)
-                .map(|(node, _)| *node)
-                .collect();
             // A change can fail because leadership was lost or another change is in progress. A later round then makes
             // it if it is still wanted. Without the timeout a node that no longer leads could wait for ever.
             if let Some(change) = membership::next(&view) {
@@ -48,28 +41,12 @@ impl Core {
 
     /// Raises the format of the control state to the newest one that the programs of all nodes support, as far as the
     /// leader knows.
-    pub(super) async fn raise_format(&self) {
-        self.raise_format_without(&BTreeSet::new()).await;
-    }
-
-    /// Prepares for giving up a disk. Returns false if that would still erase older copies. Dead nodes do not hold
-    /// the format down, since they cannot be removed before their disks are given up.
-    pub(super) async fn protect_old_copies(&self, disk: Disk) -> bool {
-        let state = Arc::clone(&self.view().state);
-        if !state.would_erase_copy(disk) {
-            return true;
-        }
-        let dead = self.dead_nodes().clone();
-        Box::pin(self.raise_format_without(&dead)).await;
-        !self.view().state.would_erase_copy(disk)
-    }
-
-    async fn raise_format_without(&self, gone: &BTreeSet<NodeId>) {
+    async fn raise_format(&self) {
         let state = Arc::clone(&self.view().state);
         let format = {
             let formats = self.formats();
             let known = |(node, record): (&NodeId, &Node)| match formats.get(node) {
-                _ if *node == self.identity.node || gone.contains(node) => self.options.knows,
+                _ if *node == self.identity.node  => self.options.knows,
                 // This entry counts only for the process that reported it: a new process may run another program.
                 Some((incarnation, format)) if *incarnation == record.incarnation => *format,
                 _ => FORMAT_OLDEST,
@@ -77,7 +54,7 @@ impl Core {
             let formats = state.nodes.iter().map(known);
             formats.min().unwrap_or(FORMAT_OLDEST).min(self.options.knows)
         };
-        if format > state.format {
+        if format > state.format && format >= FORMAT_SERVED {
             // If this fails, a later round tries again.
             let request = Request {
                 request: self.request(),

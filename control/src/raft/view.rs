@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use unibody_dataplane::wire::handshake::CountsNow;
 use unibody_state::NodeId;
 
 use super::machine::Machine;
@@ -47,8 +46,6 @@ pub struct Status {
     pub changing: bool,
     /// Why Raft on this node has stopped or is waiting, if it is.
     pub stopped: Option<String>,
-    /// Handshakes with nodes that dialed this one.
-    pub handshakes: CountsNow,
     /// The number of proposals with a known outcome, and with an unknown one.
     pub proposals: (u64, u64),
 }

@@ -110,7 +110,7 @@ pub(super) fn member(
         durable::replace(&dir.join(trust::FILE), b"")?;
         fs::rename(new.join(raft::FILE), dir.join(raft::FILE))?;
         durable::flush_directory(dir)?;
-        let keyring = Keyring::new(vec![config.first_secret()], true);
+        let keyring = Keyring::new(vec![config.first_secret()]);
         keyring.follow(state);
         keyring.save(dir)?;
         config.save(dir)?;

@@ -1,8 +1,7 @@
 //! The handshake between nodes (`docs/formats/wire.md`).
 //!
-//! A dialer always tries version 2, which is TLS. It falls back to version 1 only while its keyring allows that. Inside TLS each end
-//! names its node, and proves the secrets that it knows. A proof covers the role and the connection (RFC 9266), so it cannot be
-//! reflected or passed on.
+//! Inside TLS each end names its node, and proves the secrets that it knows. A proof covers the role and the connection (RFC 9266),
+//! so it cannot be reflected or passed on.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use unibody_client::connection::Untrusted;
 use unibody_dataplane::wire::handshake::{
-    self, Handshake, HandshakeError, Incarnation, Local, MESSAGE_MAX, PARAMS, Params, Peer, Purpose, Refusal,
+    self, HandshakeError, Incarnation, PARAMS, Params, Peer, Purpose, Refusal,
     SessionKey,
 };
 use unibody_dataplane::wire::record::{Direction, Secrets};
@@ -24,17 +23,14 @@ use unibody_state::{NodeId, hex_u128};
 use super::keyring::{Keyring, Proof};
 use super::secret::ClusterSecret;
 use super::tls::{Tls, Traffic, public_key};
-use crate::stream::Duplex;
 
 /// Timeout for a handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// How long and how much a refused peer may still send. A socket that is closed with unread bytes may lose what was sent last.
-const DRAIN: (Duration, u64) = (Duration::from_millis(100), 1024);
 
 type Result<T> = std::result::Result<T, HandshakeError>;
 
 /// The bytes of a connection for control calls.
-pub(crate) type Stream = Box<dyn Duplex>;
+pub(crate) type Stream = TlsStream<TcpStream>;
 
 /// What a node says about itself.
 #[derive(Serialize, Deserialize)]
@@ -46,6 +42,9 @@ pub(super) struct Hello {
     params: Params,
     /// One for each of its secrets, since the other end may have missed rotations.
     proofs: Vec<String>,
+    /// The newest format that its program supports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    knows: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,7 +96,7 @@ impl Channel {
 
     pub(super) async fn dial(tls: &Tls, mut tcp: TcpStream) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
-        tcp.write_all(&handshake::tls_hello()).await?;
+        tcp.write_all(&handshake::HEAD).await?;
         let traffic = Arc::default();
         let stream = tls
             .connector(&traffic)
@@ -174,38 +173,29 @@ impl Channel {
 
 pub(super) const UNEXPECTED: HandshakeError = HandshakeError::Malformed("unexpected message");
 
-enum Transport {
-    Plain(TcpStream),
-    Tls(Box<Channel>),
-}
-
 /// A connection with another node.
 pub(crate) struct Connection {
-    transport: Transport,
-    pub(crate) peer: Peer,
+    channel: Channel,
+    incarnation: Incarnation,
+    params: Params,
+    pub(crate) purpose: Purpose,
     pub(crate) proof: Proof,
 }
 
 impl Connection {
     /// For control calls.
-    pub(crate) fn into_stream(self) -> Stream {
-        match self.transport {
-            Transport::Plain(tcp) => Box::new(tcp),
-            Transport::Tls(channel) => Box::new(channel.stream),
-        }
+    pub(crate) fn into_stream(self) -> (Stream, SessionKey) {
+        (self.channel.stream, SessionKey(self.channel.binding))
     }
 
     /// For a reactor.
     pub(crate) fn into_link(self) -> io::Result<(std::net::TcpStream, Peer)> {
-        let (tcp, secrets) = match self.transport {
-            Transport::Plain(tcp) => (tcp, None),
-            Transport::Tls(channel) => channel
-                .into_records()
-                .map(|(tcp, secrets)| (tcp, Some(secrets)))?,
-        };
+        let key = SessionKey(self.channel.binding);
+        let (tcp, secrets) = self.channel.into_records()?;
         let tcp = tcp.into_std()?;
         tcp.set_nonblocking(false)?;
-        Ok((tcp, Peer { secrets, ..self.peer }))
+        let peer = Peer { node: self.proof.node, incarnation: self.incarnation, params: self.params, key, secrets };
+        Ok((tcp, peer))
     }
 }
 
@@ -215,7 +205,9 @@ pub(crate) struct Me {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u128,
     pub(crate) keyring: Keyring,
-    pub(super) tls: Arc<Tls>,
+    /// The newest format that its program supports.
+    pub(crate) knows: u32,
+ pub(super) tls: Arc<Tls>,
 }
 
 /// Gives a handshake its time.
@@ -240,7 +232,8 @@ impl Me {
             node,
             incarnation,
             keyring,
-            tls: Tls::new(seed).into(),
+knows: unibody_state::FORMAT,
+ tls: Tls::new(seed).into(),
         }
     }
 
@@ -248,17 +241,6 @@ impl Me {
         &self.tls.public
     }
 
-    /// For version 1.
-    pub(super) fn local(&self) -> Local {
-        let mut nonce = [0; 32];
-        crate::random::fill_random(&mut nonce);
-        Local {
-            node: self.node,
-            incarnation: Incarnation(self.incarnation),
-            token: self.keyring.secret().wire_token(),
-            nonce,
-        }
-    }
 
     fn hello(&self, channel: &Channel, purpose: Purpose, params: Params) -> Message {
         let proofs = self
@@ -272,11 +254,12 @@ impl Me {
             incarnation: self.incarnation,
             purpose: purpose as u8,
             params,
-            proofs,
+proofs,
+knows: Some(self.knows),
         })
     }
 
-    fn check(&self, channel: &Channel, hello: &Hello, purposes: &[Purpose]) -> Result<(Peer, Proof)> {
+    fn check(&self, channel: &Channel, hello: &Hello, purposes: &[Purpose]) -> Result<(Purpose, Proof)> {
         if hello.incarnation == self.incarnation {
             return Err(HandshakeError::Itself);
         }
@@ -295,23 +278,16 @@ impl Me {
             .then_some(secret.rotation);
         let proof = Proof {
             node: hello.node,
-            key: Some(key),
-            rotation,
-        };
-        if !self.keyring.admits(&proof) {
+            key, rotation, knows: hello.knows };
+        if !self.keyring.is_proven(&proof) {
             return Err(HandshakeError::WrongToken);
         }
+        if self.keyring.is_outdated(&proof) {
+            return Err(HandshakeError::Outdated);
+        }
         let purpose = purposes.iter().find(|purpose| **purpose as u8 == hello.purpose);
-        let peer = Peer {
-            node: hello.node,
-            incarnation: Incarnation(hello.incarnation),
-            purpose: *purpose.ok_or(HandshakeError::WrongPurpose { code: hello.purpose })?,
-            version: handshake::VERSION_TLS,
-            params: hello.params,
-            key: SessionKey(channel.binding),
-            secrets: None,
-        };
-        Ok((peer, proof))
+        let purpose = purpose.ok_or(HandshakeError::WrongPurpose { code: hello.purpose })?;
+        Ok((*purpose, proof))
     }
 
     /// Does the dialer's part. If `expect` is set, any other node is refused.
@@ -323,14 +299,9 @@ impl Me {
         expect: Option<NodeId>,
     ) -> Result<Connection> {
         in_time(HANDSHAKE_MAX, async {
-            let address = tcp.peer_addr()?;
             let mut channel = match Channel::dial(&self.tls, tcp).await {
                 Err(error) if Untrusted::of(&error) == Some(Untrusted::NoTls) => {
-                    if self.keyring.requires_tls() {
-                        return Err(HandshakeError::Refused(Refusal::Version));
-                    }
-                    let handshake = Handshake::dial(self.local(), purpose, params, expect);
-                    return plain(TcpStream::connect(address).await?, handshake, &[]).await;
+                    return Err(HandshakeError::Outdated);
                 }
                 channel => channel?,
             };
@@ -338,20 +309,18 @@ impl Me {
             let Message::Hello(hello) = channel.receive().await? else {
                 return Err(UNEXPECTED);
             };
-            let (peer, proof) = self.check(&channel, &hello, &[purpose])?;
-            if let Some(wanted) = expect.filter(|wanted| *wanted != peer.node) {
+            let (_, proof) = self.check(&channel, &hello, &[purpose])?;
+            if let Some(wanted) = expect.filter(|wanted| *wanted != proof.node) {
                 return Err(HandshakeError::WrongNode {
                     wanted,
-                    found: peer.node,
+                    found: proof.node,
                 });
             }
             if purpose == Purpose::Data {
                 channel.send(&Message::Ready).await?;
             }
             Ok(Connection {
-                transport: Transport::Tls(channel.into()),
-                peer,
-                proof,
+                channel, incarnation: Incarnation(hello.incarnation), params: hello.params, purpose, proof,
             })
         })
         .await
@@ -405,28 +374,18 @@ impl Me {
     ) -> Result<Option<Connection>> {
         in_time(HANDSHAKE_MAX, async {
             tcp.set_nodelay(true)?;
-            let mut head = [0; handshake::HEAD];
-            tcp.read_exact(&mut head).await?;
-            if head == handshake::tls_hello() {
-                return self
-                    .answer(Channel::accept(&self.tls, tcp).await?, purposes)
-                    .await;
-            }
-            if self.keyring.requires_tls() {
-                refuse(tcp, &handshake::tls_only()).await;
-                return Err(HandshakeError::Malformed("no TLS"));
-            }
-            let serves = Vec::from_iter(purposes.iter().map(|purpose| (*purpose, [0; PARAMS])));
-            plain(tcp, Handshake::listen(self.local(), &serves), &head)
-                .await
-                .map(Some)
+            let mut head = [0; handshake::HEAD.len()];
+tcp.read_exact(&mut head).await?;
+if head != handshake::HEAD {
+return Err(HandshakeError::Malformed("no TLS"));
+}
+self.answer(Channel::accept(&self.tls, tcp).await?, purposes).await
         })
         .await
     }
 
     async fn answer(&self, mut channel: Channel, purposes: &[Purpose]) -> Result<Option<Connection>> {
-        let checked = match channel.receive().await? {
-            Message::Hello(hello) => self.check(&channel, &hello, purposes),
+        let checked = match channel.receive().await? { Message::Hello(hello) => self.check(&channel, &hello, purposes).map(|found| (hello, found)),
             Message::Join { until, proof } => {
                 channel.send(&self.answer_join(&channel, until, &proof)).await?;
                 return Ok(None);
@@ -437,17 +396,15 @@ impl Me {
             // The handshake has failed even if this does not arrive.
             channel.send(&Message::Refused(refusal as u8)).await.ok();
         }
-        let (peer, proof) = checked?;
+        let (hello, (purpose, proof)) = checked?;
         channel
-            .send(&self.hello(&channel, peer.purpose, [0; PARAMS]))
+            .send(&self.hello(&channel, purpose, [0; PARAMS]))
             .await?;
-        if peer.purpose == Purpose::Data && !matches!(channel.receive().await?, Message::Ready) {
+        if purpose == Purpose::Data && !matches!(channel.receive().await?, Message::Ready) {
             return Err(UNEXPECTED);
         }
         Ok(Some(Connection {
-            transport: Transport::Tls(channel.into()),
-            peer,
-            proof,
+            channel, incarnation: Incarnation(hello.incarnation), params: hello.params, purpose, proof,
         }))
     }
 
@@ -471,41 +428,4 @@ pub(super) fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// Runs the handshake of version 1, of which `head` was read already.
-pub(super) async fn plain(mut tcp: TcpStream, mut handshake: Handshake, head: &[u8]) -> Result<Connection> {
-    tcp.set_nodelay(true)?;
-    let (mut taken, mut buffer) = (handshake.input(head), [0; MESSAGE_MAX]);
-    loop {
-        if let Err(error) = taken {
-            refuse(tcp, &handshake.output()).await;
-            return Err(error);
-        }
-        tcp.write_all(&handshake.output()).await?;
-        let next = &mut buffer[..handshake.wants()];
-        if next.is_empty() {
-            break;
-        }
-        tcp.read_exact(next).await?;
-        taken = handshake.input(next);
-    }
-    let peer = handshake.finish().ok_or(UNEXPECTED)?;
-    Ok(Connection {
-        transport: Transport::Plain(tcp),
-        proof: Proof {
-            node: peer.node,
-            key: None,
-            rotation: None,
-        },
-        peer,
-    })
-}
 
-/// Tells a peer why it is refused, as far as that is possible.
-async fn refuse(mut tcp: TcpStream, refusal: &[u8]) {
-    let tell = async {
-        tcp.write_all(refusal).await?;
-        tcp.shutdown().await?;
-        tcp.take(DRAIN.1).read_to_end(&mut Vec::new()).await
-    };
-    tokio::time::timeout(DRAIN.0, tell).await.ok();
-}

@@ -21,8 +21,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     key: [u8; 32],
-    /// Its end, seconds since 1970. Without one the key is the first secret itself, as older programs need it.
-    pub until: Option<u64>,
+    /// Its end, seconds since 1970.
+    pub until: u64,
     /// Addresses of nodes, `host:port`.
     pub seeds: Vec<String>,
 }
@@ -35,11 +35,7 @@ impl std::fmt::Debug for JoinToken {
 
 impl std::fmt::Display for JoinToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let until = self
-            .until
-            .map(|until| format!("{until:010x}"))
-            .unwrap_or_default();
-        write!(f, "unibody-{}{until}-{}", hex(&self.key), self.seeds.join(","))
+        write!(f, "unibody-{}{:010x}-{}", hex(&self.key), self.until, self.seeds.join(","))
     }
 }
 
@@ -50,11 +46,7 @@ impl std::str::FromStr for JoinToken {
         let parse = || {
             let (digits, seeds) = text.trim().strip_prefix("unibody-")?.split_once('-')?;
             let (key, until) = digits.split_at_checked(64)?;
-            let until = match until.len() {
-                0 => None,
-                10 => Some(u64::from_str_radix(until, 16).ok()?),
-                _ => return None,
-            };
+            let until = u64::from_str_radix(until, 16).ok().filter(|_| until.len() == 10)?;
             let seeds = seeds
                 .split(',')
                 .map(|seed| seed.contains(':').then(|| seed.to_owned()))
@@ -72,33 +64,19 @@ impl std::str::FromStr for JoinToken {
 }
 
 impl JoinToken {
-    /// A token for so many hours. While the cluster has nodes of older versions, it does not end.
+    /// A token for so many hours.
     pub fn new(keyring: &Keyring, hours: u64, seeds: Vec<String>) -> Self {
         Self::lasting(keyring, hours * 3600, seeds)
     }
 
     /// The same for so many seconds.
     pub fn lasting(keyring: &Keyring, seconds: u64, seeds: Vec<String>) -> Self {
-        let (secret, until) = (keyring.secret(), now() + seconds);
-        match blake3::Hash::from_hex(&secret.text.0) {
-            Ok(first) if !keyring.requires_tls() => JoinToken {
-                key: first.into(),
-                until: None,
-                seeds,
-            },
-            _ => JoinToken {
-                key: secret.join_key(until),
-                until: Some(until),
-                seeds,
-            },
-        }
+        let until = now() + seconds;
+JoinToken { key: keyring.secret().join_key(until), until, seeds }
     }
 
     /// Gets the secrets from one of the nodes. Blocks. The error says what to do.
     pub(crate) fn redeem(&self) -> Result<Keyring, String> {
-        let Some(until) = self.until else {
-            return Ok(Keyring::new(vec![ClusterSecret::first(&hex(&self.key))], false));
-        };
         let (tls, end, mut told) = (
             Tls::new(&crate::random::draw()),
             Instant::now() + PATIENCE,
@@ -107,8 +85,8 @@ impl JoinToken {
         loop {
             let mut refusal = None;
             for seed in &self.seeds {
-                match block_on(HANDSHAKE_MAX, self.ask(&tls, seed, until)) {
-                    Ok(secrets) => return Ok(Keyring::new(secrets, true)),
+                match block_on(HANDSHAKE_MAX, self.ask(&tls, seed)) {
+                    Ok(secrets) => return Ok(Keyring::new(secrets)),
                     Err(HandshakeError::Refused(Refusal::Expired)) => {
                         refusal = Some(format!(
                             "the token has expired by the clock of the node at {seed}"
@@ -142,12 +120,12 @@ impl JoinToken {
         }
     }
 
-    async fn ask(&self, tls: &Tls, seed: &str, until: u64) -> Result<Vec<ClusterSecret>, HandshakeError> {
+    async fn ask(&self, tls: &Tls, seed: &str) -> Result<Vec<ClusterSecret>, HandshakeError> {
         let mut channel = Channel::dial(tls, TcpStream::connect(seed).await?).await?;
         channel
             .send(&Message::Join {
-                until,
-                proof: channel.prove(&self.key),
+                until: self.until,
+proof: channel.prove(&self.key),
             })
             .await?;
         match channel.receive().await? {

@@ -6,17 +6,20 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use unibody_state::{FORMAT_WITH_KEYS, KeyCommand, NodeId, SECRETS_KEPT, Secret, State};
+use unibody_state::{FORMAT_SERVED,  KeyCommand, NodeId, SECRETS_KEPT, Secret, State};
 
 use super::secret::ClusterSecret;
 use crate::{durable, envelope};
 
 pub(crate) const FILE: &str = "keys.json";
 const MAGIC: &str = "unibody keys";
+/// The control format that has introduced the file.
+const FILE_FORMAT: u32 = 18;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,6 +27,7 @@ struct Contents {
     /// The first secret and the latest ones, in their order.
     secrets: Vec<ClusterSecret>,
     nodes: BTreeMap<NodeId, String>,
+    /// Always true. Release 0.5.0 needs the key.
     requires_tls: bool,
 }
 
@@ -37,28 +41,34 @@ impl Contents {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Proof {
     pub(crate) node: NodeId,
-    /// Its public key. Version 1 has none.
-    pub(super) key: Option<String>,
+    /// Its public key.
+    pub(super) key: String,
     /// The rotation whose secret it knows, if that was the present one.
     pub(super) rotation: Option<u32>,
+    /// The newest format that its program supports. Releases up to 0.5.0 do not tell.
+    pub(crate) knows: Option<u32>,
 }
 
 /// All parts of a node share one keyring.
 #[derive(Clone)]
-pub struct Keyring(watch::Sender<Contents>);
+pub struct Keyring {
+    contents: watch::Sender<Contents>,
+    /// The format of the state.
+    format: Arc<AtomicU32>,
+}
 
 impl Keyring {
-    pub(crate) fn new(secrets: Vec<ClusterSecret>, requires_tls: bool) -> Self {
-        Keyring(watch::Sender::new(Contents {
-            secrets,
-            nodes: BTreeMap::new(),
-            requires_tls,
-        }))
+    pub(crate) fn new(secrets: Vec<ClusterSecret>) -> Self {
+        Keyring::of(Contents { secrets, nodes: BTreeMap::new(), requires_tls: true })
+    }
+
+    fn of(contents: Contents) -> Self {
+        Keyring { contents: watch::Sender::new(contents), format: Arc::default() }
     }
 
     /// The keyring of a new cluster.
     pub(crate) fn draw() -> Self {
-        Keyring::new(vec![ClusterSecret::first(&crate::random::draw())], true)
+        Keyring::new(vec![ClusterSecret::first(&crate::random::draw())])
     }
 
     /// The command that records the rotation with which a cluster of version 0.5 may have begun, if the state lacks it.
@@ -73,29 +83,27 @@ impl Keyring {
     /// The keyring of the node in `dir`, whose `node.json` has this secret.
     pub(crate) fn load(dir: &Path, first: ClusterSecret) -> Self {
         match read(dir).filter(|saved| saved.secrets.first() == Some(&first)) {
-            Some(saved) => Keyring(watch::Sender::new(saved)),
-            None => Keyring::new(vec![first], false),
+            Some(saved) => Keyring::of(saved),
+            None => Keyring::new(vec![first]),
         }
     }
 
-    /// Writes the file, unless it has all. While an older program may come back, there is none. Blocks.
+    /// Writes the file, unless it has all. Blocks.
     pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let contents = self.0.borrow().clone();
-        match contents.requires_tls && read(dir).as_ref() != Some(&contents) {
-            true => durable::replace(
-                &dir.join(FILE),
-                &envelope::seal(MAGIC, FORMAT_WITH_KEYS, &contents),
-            ),
-            false => Ok(()),
-        }
+        let contents = self.contents.borrow().clone();
+        if read(dir).as_ref() == Some(&contents) {
+return Ok(());
+}
+durable::replace(&dir.join(FILE), &envelope::seal(MAGIC, FILE_FORMAT, &contents))
     }
 
     /// Takes over what a state says, unless it is from before the last rotation: a node that joins sees the whole past.
     pub(crate) fn follow(&self, state: &State) {
-        self.0.send_if_modified(|known| {
-            if state.format < FORMAT_WITH_KEYS || state.keys.rotation() < known.secret().rotation {
+        self.format.fetch_max(state.format, Ordering::Relaxed);
+self.contents.send_if_modified(|known| {
+ if  state.keys.rotation() < known.secret().rotation {
                 return false;
             }
             let later = state.keys.secrets.iter().map(|(&rotation, text)| ClusterSecret {
@@ -120,38 +128,42 @@ impl Keyring {
 
     /// Ends when the keyring has changed after this call.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.contents.subscribe();
         async move { changes.changed().await.unwrap_or_default() }
     }
 
     /// The present secret.
     pub fn secret(&self) -> ClusterSecret {
-        self.0.borrow().secret().clone()
+        self.contents.borrow().secret().clone()
     }
 
     /// The first secret and the latest ones.
     pub(crate) fn secrets(&self) -> Vec<ClusterSecret> {
-        self.0.borrow().secrets.clone()
+        self.contents.borrow().secrets.clone()
     }
 
-    /// Whether version 1 is refused.
-    pub(crate) fn requires_tls(&self) -> bool {
-        self.0.borrow().requires_tls
-    }
 
-    /// Whether a peer counts as the node that it has named.
+    /// Whether a peer counts as the node that it has named, and can follow the log.
     pub(crate) fn admits(&self, proof: &Proof) -> bool {
-        let known = self.0.borrow();
-        match (&proof.key, known.nodes.get(&proof.node)) {
-            (None, _) => !known.requires_tls,
-            (Some(key), Some(listed)) => key == listed,
-            (Some(_), None) => proof.rotation == Some(known.secret().rotation),
+        self.is_proven(proof) && !self.is_outdated(proof)
+    }
+
+    pub(super) fn is_proven(&self, proof: &Proof) -> bool {
+        let known = self.contents.borrow();
+        match known.nodes.get(&proof.node) {
+            Some(listed) => proof.key == *listed,
+            None => proof.rotation == Some(known.secret().rotation),
         }
+    }
+
+    /// A node that cannot follow the log serves nothing. If it still got leases, its volumes and VMs would never fail over.
+    pub(super) fn is_outdated(&self, proof: &Proof) -> bool {
+        proof.knows.unwrap_or(FORMAT_SERVED) < self.format.load(Ordering::Relaxed)
     }
 
     /// The command that gives the nodes of a state a new secret.
     pub(crate) fn rotation(&self, state: &State) -> KeyCommand {
-        let known = self.0.borrow();
+        let known = self.contents.borrow();
         let kept = known.secrets[1..]
             .iter()
             .rev()

@@ -7,7 +7,8 @@
 //! Invariants:
 //! * A node whose key is listed is known by that key alone. Any other has to prove the present secret.
 //! * The rule is checked again whenever a connection is used, so none outlives the trust in it.
-//! * A node that has once required TLS never speaks version 1 again, and never returns to an earlier secret.
+//! * Nodes speak only TLS. A node never returns to an earlier secret.
+//! * A node whose program does not know the format of the state counts as absent.
 
 mod connection;
 mod join_token;

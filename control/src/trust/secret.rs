@@ -1,8 +1,10 @@
 //! The secret that all nodes of a cluster share, and what is derived from it.
 
 use serde::{Deserialize, Serialize};
-use unibody_client::connection::{Credentials, TLS_ONLY};
-use unibody_dataplane::wire::handshake::Token;
+use unibody_client::connection::Credentials;
+
+/// The beginning of an API token that a rotation has made.
+const ROTATED: &str = "tls-";
 
 /// A secret of a cluster, with the number of the rotation that has made it. The first one has the number 0.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,12 +39,8 @@ impl ClusterSecret {
         blake3::derive_key(context, &self.bytes())
     }
 
-    /// For the handshake of version 1.
-    pub(super) fn wire_token(&self) -> Token {
-        Token::new(&self.bytes())
-    }
 
-    /// For the proofs of version 2.
+    /// For the proofs in a handshake.
     pub(super) fn proving_key(&self) -> [u8; 32] {
         self.derive("unibody 2026-12 proof of the secret")
     }
@@ -59,7 +57,7 @@ impl ClusterSecret {
 
     /// The token that users of the API need.
     pub fn api_token(&self) -> String {
-        let prefix = if self.rotation > 0 { TLS_ONLY } else { "" };
+        let prefix = if self.rotation > 0 { ROTATED } else { "" };
         format!("{prefix}{}", hex(&self.derive("unibody 2026-11 api token")))
     }
 

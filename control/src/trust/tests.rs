@@ -1,4 +1,4 @@
-//! Handshakes over loopback, between members, strangers and older programs.
+//! Handshakes over loopback, between members and strangers.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use rustls::client::AlwaysResolvesClientRawPublicKeys;
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use unibody_dataplane::wire::handshake::{HEAD, Handshake, HandshakeError, PARAMS, Purpose, Refusal};
+use unibody_dataplane::wire::handshake::{HEAD, HandshakeError, PARAMS, Purpose};
 use unibody_dataplane::wire::record::{Cipher, HEADER, SEALED_MAX};
 use unibody_state::fixtures::add_node;
 use unibody_state::{Command, FORMAT, KeyCommand, NodeId, State};
 
-use super::connection::{Channel, Message, plain, proof};
+use super::connection::{Channel, Message, proof};
 use super::secret::hex;
 use super::tls::Tls;
 use super::*;
@@ -98,7 +98,7 @@ async fn a_listed_node_counts_by_its_key_and_any_other_by_the_present_secret() {
     assert_eq!(trusts(&first, &removed).await, [false; 2]);
     assert_eq!(trusts(&first, &away).await, [true; 2]);
     // These two have never heard of each other's secret or key, and may be the only majority.
-    let late = node(4, Keyring::new(first.keyring.secrets(), true));
+    let late = node(4, Keyring::new(first.keyring.secrets()));
     late.keyring.follow(&state);
     assert_eq!(trusts(&away, &late).await, [true; 2]);
 }
@@ -133,7 +133,7 @@ async fn a_proof_can_be_neither_passed_on_nor_reflected() {
     );
     let ((near, mut left), (right, far)) = (sockets().await, sockets().await);
     let middle = async {
-        left.read_exact(&mut [0; HEAD]).await.unwrap();
+        left.read_exact(&mut [0; HEAD.len()]).await.unwrap();
         let (mut left, mut right) = (
             Channel::accept(&tls, left).await.unwrap(),
             Channel::dial(&tls, right).await.unwrap(),
@@ -163,51 +163,19 @@ async fn a_proof_can_be_neither_passed_on_nor_reflected() {
 }
 
 #[tokio::test]
-async fn version_1_is_spoken_only_until_the_format_is_raised_also_after_a_restart() {
-    let (dir, old) = (tempfile::tempdir().unwrap(), node(9, keyring('1')));
-    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, local) = (port.local_addr().unwrap(), old.local());
-    tokio::spawn(async move {
-        while let Ok((tcp, _)) = port.accept().await {
-            plain(
-                tcp,
-                Handshake::listen(local.clone(), &[(Purpose::Control, [0; PARAMS])]),
-                &[],
-            )
-            .await
-            .ok();
-        }
-    });
-    for is_raised in [false, true] {
-        let (new, (near, far)) = (
-            node(8, Keyring::load(dir.path(), old.keyring.secret())),
-            sockets().await,
-        );
-        let hello = Handshake::dial(old.local(), Purpose::Control, [0; PARAMS], None);
-        let (told, accepted) = tokio::join!(plain(near, hello, &[]), new.accept(far, CONTROL));
-        let dialed = new
-            .dial(
-                TcpStream::connect(address).await.unwrap(),
-                Purpose::Control,
-                [0; PARAMS],
-                None,
-            )
-            .await;
-        assert_eq!(
-            JoinToken::new(&new.keyring, 1, Vec::new()).until.is_some(),
-            is_raised
-        );
-        if is_raised {
-            assert!(
-                accepted.is_err() && matches!(told, Err(HandshakeError::WrongVersion { min: 2, max: 2 }))
-            );
-            assert!(matches!(dialed, Err(HandshakeError::Refused(Refusal::Version))));
-        } else {
-            new.keyring.follow(&cluster().1);
-            new.keyring.save(dir.path()).unwrap();
-            assert!(told.is_ok() && accepted.is_ok() && !new.keyring.admits(&dialed.unwrap().proof));
-        }
-    }
+async fn a_node_whose_program_lacks_the_format_is_refused_also_on_open_connections() {
+    let (new, mut old) = (node(1, keyring('1')), node(2, keyring('1')));
+    old.knows = FORMAT - 1;
+    let [Some(open), _] = meet(&new, &old, Purpose::Data).await else {
+        panic!("the node was refused before the raise")
+    };
+    let mut state = State::default();
+    state.apply_all([Command::UseFormat { format: FORMAT }]);
+    new.keyring.follow(&state);
+    assert!(!new.keyring.admits(&open.proof));
+    assert_eq!(trusts(&new, &old).await, [false; 2]);
+    old.knows = FORMAT;
+    assert_eq!(trusts(&new, &old).await, [true; 2]);
 }
 
 #[tokio::test]
@@ -217,8 +185,8 @@ async fn the_records_of_reactors_are_those_of_rustls() {
         let mut ends = meet(&first, &second, Purpose::Data).await;
         let (mut tcp, peer) = ends[ours].take().unwrap().into_link().unwrap();
         let (mut rustls, secrets) = (
-            ends[1 - ours].take().unwrap().into_stream(),
-            peer.secrets.unwrap(),
+            ends[1 - ours].take().unwrap().into_stream().0,
+peer.secrets,
         );
         let (mut send, mut record, mut got) = (Cipher::new(&secrets.send), vec![0; SEALED_MAX], [0; 9]);
         for word in [b"one", b"two", b"six"] {
@@ -282,13 +250,13 @@ fn the_handshake_of_version_2_keeps_its_messages_and_keys() {
         .unwrap();
     let proofs = [true, false].map(|of_dialer| proof(&secret.proving_key(), of_dialer, &[7; 32]).to_string());
     let ours = serde_json::json!({
-        "head": hex(&unibody_dataplane::wire::handshake::tls_hello()),
+        "head": hex(&HEAD),
         "proofs": proofs,
         "tunnel_key": hex(&secret.tunnel_key(5)),
         "join_token": token.to_string(),
         "messages": messages,
     });
-    assert_eq!((ours, token.until), (golden, Some(until)));
+    assert_eq!((ours, token.until), (golden, until));
 }
 
 /// Never change the file: a new format gets one of its own.

@@ -10,14 +10,9 @@ use crate::ids::position;
 /// The oldest format that can be read: that of the first release. New states start with it, because a log may have been
 /// started in it.
 pub const FORMAT_OLDEST: u32 = 6;
-/// From this format of the control state on, every node accepts names of more than 48 bytes in a VM's definition.
-pub const FORMAT_WITH_LONG_NAMES: u32 = 7;
-/// From this format of the control state on, every node supports the commands `disks` and `volume`.
-pub const FORMAT_WITH_VOLUME_REQUEST: u32 = 7;
-/// The first format of the control state in which a node can change its name and domain.
-pub const FORMAT_WITH_DESCRIBE_NODE: u32 = 7;
-/// The first format of the control state that records the positions of disks.
-pub const FORMAT_WITH_POSITIONS: u32 = 7;
+/// The oldest format in which a node serves: that of the last release. Below it a node only takes part in Raft, until the format is
+/// raised. So only the rules of the state, which also replay old logs, have to know older formats.
+pub const FORMAT_SERVED: u32 = 27;
 /// The first format in which placements are written as tables.
 pub const FORMAT_WITH_TABLES: u32 = 8;
 /// From this format of the control state on, every node speaks TLS.

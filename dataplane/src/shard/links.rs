@@ -100,7 +100,7 @@ impl Links {
             let End::Client(client) = &there.end else {
                 return None;
             };
-            // A peer that went back to a program without lanes announces all disks on each link. Only one may be used.
+            // The disks of a lane count only after its welcome.
             if there.lane.number >= client.lanes() {
                 return None;
             }
@@ -228,7 +228,7 @@ impl Shard {
         {
             server.set_lanes(lanes);
             for up in self.directory.disks() {
-                server.offer(up.index.0, offer(up, lane, lanes, &self.mailboxes));
+                server.offer(up.index.0, offer(up, lane,  &self.mailboxes));
             }
         }
         self.bring(at, fd, peer);
@@ -273,8 +273,8 @@ impl Shard {
             if let Some(link) = self.links.get(at)
                 && let End::Server(server) = &mut link.end
             {
-                let (lane, lanes) = (link.lane, server.lanes());
-                server.offer(disk.0, up.and_then(|up| offer(up, lane, lanes, &self.mailboxes)));
+                let lane = link.lane;
+                server.offer(disk.0, up.and_then(|up| offer(up, lane,  &self.mailboxes)));
             }
         }
     }
@@ -510,9 +510,9 @@ impl Shard {
     }
 }
 
-/// What is announced of a disk on one of so many lanes.
-fn offer(up: &DiskUp, lane: Lane, lanes: u16, mailboxes: &Mailboxes) -> Option<Offer> {
-    let is_on_lane = lanes == 0 || lane.leads_to(mailboxes.owner(up.index.0), mailboxes.reactors());
+/// What is announced of a disk on a lane.
+fn offer(up: &DiskUp, lane: Lane,  mailboxes: &Mailboxes) -> Option<Offer> {
+    let is_on_lane = lane.leads_to(mailboxes.owner(up.index.0), mailboxes.reactors());
     // Null disks store no data and are not offered to peers.
     (is_on_lane && !up.null).then_some(Offer {
         uuid: up.uuid,

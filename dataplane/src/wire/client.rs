@@ -610,7 +610,7 @@ impl Client {
         self.credits += u32::from(head.credits);
         let Some(place) = self.coming.take() else {
             if head.kind == Kind::Welcome {
-                self.lanes = head.disk.max(1);
+                self.lanes = head.disk;
                 self.welcomed(out);
             }
             return;

@@ -262,32 +262,11 @@ fn sum(batch: &mut super::stream::Batch) -> usize {
     batch.pieces().iter().map(|piece| piece.iov_len).sum()
 }
 
-/// Feeds arbitrary input to all that reads a stranger's bytes: both ends of a handshake, and the records of TLS.
-pub fn wire_handshake(data: &[u8]) {
-    use super::handshake::{Handshake, Incarnation, Local, NodeId, PARAMS, Purpose, Token};
+/// Feeds arbitrary input to the reader of TLS's records.
+pub fn wire_record(data: &[u8]) {
     use super::record::{Cipher, Direction};
     let opened = Cipher::new(&Direction([7; 32], 0)).open(&mut data.to_vec());
     assert!(opened.is_none_or(|lengths| lengths == (0, data.len())));
-    let local = |node| Local {
-        node: NodeId(node),
-        incarnation: Incarnation(u128::from(node)),
-        token: Token::new(b"secret"),
-        nonce: [7; 32],
-    };
-    let ends = [
-        Handshake::listen(local(1), &[(Purpose::Data, [0; PARAMS])]),
-        Handshake::dial(local(2), Purpose::Data, [0; PARAMS], None),
-    ];
-    for mut end in ends {
-        let mut left = data;
-        while end.wants() > 0 && !left.is_empty() {
-            let (now, rest) = left.split_at(end.wants().min(left.len()));
-            left = rest;
-            if end.input(now).is_err() {
-                break;
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use super::handshake::{PARAMS, Params};
 
 /// Most lanes from a reactor to a node. Disks of further reactors are reached through a mailbox.
 pub const LANES_MAX: u16 = 8;
-/// The lane's number is sent above these bits of the reactor's. A listener without lanes takes each lane for another reactor,
-/// so that none replaces the connection of another.
+/// The lane's number is sent above these bits of the reactor's.
 const REACTOR_BITS: u32 = 12;
 
 /// Names a link among those from one node to another.
@@ -25,23 +24,14 @@ impl Lane {
     pub fn params(self) -> Params {
         let mut params = [0; PARAMS];
         params[..2].copy_from_slice(&(self.number << REACTOR_BITS | self.reactor).to_le_bytes());
+        // Release 0.5.0 sends all disks on one lane without this byte.
         params[2] = 1;
         params
     }
 
-    /// The lane that a dialer asks for, and how many a listener with `reactors` has for it. Zero: the dialer knows no lanes, and
-    /// needs all disks on this link. `None` if there is no such lane.
+    /// The lane that a dialer asks for, and how many a listener with `reactors` has for it. `None` if there is no such lane.
     pub(crate) fn asked(params: &Params, reactors: usize) -> Option<(Lane, u16)> {
         let name = u16::from_le_bytes([params[0], params[1]]);
-        if params[2] == 0 {
-            return Some((
-                Lane {
-                    reactor: name,
-                    number: 0,
-                },
-                0,
-            ));
-        }
         let (reactor, number) = (name % (1 << REACTOR_BITS), name >> REACTOR_BITS);
         let lanes = reactors.min(usize::from(LANES_MAX)) as u16;
         (number < lanes).then_some((Lane { reactor, number }, lanes))
@@ -95,9 +85,7 @@ mod tests {
             },
             [0; PARAMS],
         );
-        params[0] = 5;
-        assert_eq!(Lane::asked(&params, 4), Some((Lane { number: 0, ..lane }, 0)));
-        (params[1], params[2]) = (0x20, 1);
+        params[..3].copy_from_slice(&[5, 0x20, 1]);
         assert_eq!(lane.params(), params);
         assert_eq!(Lane::asked(&params, 4), Some((lane, 4)));
     }

@@ -1,8 +1,8 @@
 //! The protocol between nodes: authentication, framing, and the link that carries an owner's requests to a peer's
 //! replicas.
 //!
-//! * `handshake`: what a handshake finds out, and that of version 1, which encrypts nothing
-//! * `record`: the records of TLS, in which version 2 carries the frames
+//! * `handshake`: what a handshake finds out
+//! * `record`: the records of TLS, which carry the frames
 //! * `frame` and `message`: the encoding of requests and replies
 //! * `stream`: batches outgoing frames into one send, and splits received bytes into frames
 //! * `client`: the owner's end of a link, which sends requests

@@ -149,7 +149,7 @@ impl Server {
             open: false,
             session: 0,
             greeted: false,
-            lanes: 0,
+            lanes: 1,
             coming: None,
             run: Vec::with_capacity(RUN_EXTENTS.into()),
             credits: 0,
@@ -196,7 +196,7 @@ impl Server {
         }
     }
 
-    /// How many lanes the peer's reactor has to this node. Zero if it knows no lanes.
+    /// How many lanes the peer's reactor has to this node.
     pub fn lanes(&self) -> u16 {
         self.lanes
     }
@@ -220,7 +220,7 @@ impl Server {
             }
         }
         let old: u16 = self.old.iter().sum();
-        let share = (CREDITS_OF_LANES / self.lanes.max(1)).min(CREDITS as u16);
+        let share = (CREDITS_OF_LANES / self.lanes).min(CREDITS as u16);
         self.credits = share.saturating_sub(old);
         self.counts.sessions += 1;
     }

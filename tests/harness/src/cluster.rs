@@ -39,8 +39,6 @@ pub struct Plan {
     pub flags: Vec<String>,
     /// The program, if it is not the one under test. A restarted node runs that.
     pub program: Option<PathBuf>,
-    /// That program speaks no TLS.
-    pub lacks_tls: bool,
 }
 
 impl Plan {
@@ -53,7 +51,6 @@ impl Plan {
             disk: "1G",
             flags: flags.iter().map(ToString::to_string).collect(),
             program: None,
-            lacks_tls: false,
         }
     }
 
@@ -77,13 +74,6 @@ impl Plan {
             environment: Vec::new(),
         };
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
-        if cluster.plan.lacks_tls {
-            let plain = |node| {
-                let (address, token) = cluster.api(node).unwrap();
-                (node, (format!("http://{address}"), token))
-            };
-            cluster.plain = (1..=nodes).map(plain).collect();
-        }
         wait_slowly(TIMEOUT, "disks, voters and the format are ready", || {
             let status = cluster.try_status(1)?;
             let count = |kind: &str, key: &str, value: &str| {

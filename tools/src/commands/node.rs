@@ -21,7 +21,7 @@ use unibody_state::{Refused, is_name};
 use super::drain::wait_empty;
 use super::node_vms;
 use crate::daemon::log::LogArgs;
-use crate::daemon::node::{MOVE, join_token, reaches_far, run_node};
+use crate::daemon::node::{MOVE, Run, join_token, reaches_far, run_node};
 use crate::flags::node::{NODE_DIR, NodeArgs, SYSTEM_DIR, is_here, local_address};
 use crate::flags::{SECONDS_MAX, whole_disk_path};
 use crate::machine::Machine;
@@ -39,6 +39,10 @@ const DIRECTORY_BYTES_MAX: usize = 92;
 pub(super) const OUT_AFTER_SECONDS: u64 = 1800;
 /// The unit that the package installs.
 pub(super) const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
+
+fn first_run(start: Start, setup_only: bool) -> Run {
+Run { start, setup_only, shutdown_seconds: SHUTDOWN_SECONDS, is_in_place: false, upgrade_without: Vec::new() }
+}
 
 #[derive(Subcommand)]
 pub(crate) enum NodeCommand {
@@ -70,6 +74,9 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "TIME", env = "UNIBODY_SHUTDOWN_TIMEOUT", default_value_t = SHUTDOWN_SECONDS)]
         #[arg(value_parser = crate::flags::time::seconds_in(0..=SECONDS_MAX))]
         shutdown_timeout: u64,
+        /// In an upgrade from a release before 0.5.0: do not wait for these nodes, which are lost. The upgrade cannot be undone then.
+        #[arg(long, value_name = "NODE", env = "UNIBODY_UPGRADE_WITHOUT", value_delimiter = ',')]
+        upgrade_without: Vec<String>,
         /// Take over from the last process, which has left its exports in the standard input.
         #[arg(long, hide = true)]
         in_place: bool,
@@ -418,7 +425,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
                     "unibody: add `--disk DISK` to that line, after `unibody disk format DISK`: a node without a disk stores no data"
                 );
             }
-            run_node(&dir, &Start::Init, setup_only, SHUTDOWN_SECONDS, false, out)
+            run_node(&dir, &first_run(Start::Init, setup_only), out)
         }
         NodeCommand::Join {
             token,
@@ -428,30 +435,18 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             let token = read_token(&token)?;
             let setup_only = setup.setup_only;
             let dir = setup.make(Some(&token), witness)?;
-            run_node(
-                &dir,
-                &Start::Join(token.seeds),
-                setup_only,
-                SHUTDOWN_SECONDS,
-                false,
-                out,
-            )
+            run_node(&dir, &first_run(Start::Join(token.seeds), setup_only), out)
         }
         NodeCommand::Run {
             dir,
             shutdown_timeout,
             in_place,
-            ..
-        } => {
+upgrade_without,
+..
+} => {
             let config = NodeConfig::load(&dir)?;
-            run_node(
-                &dir,
-                &Start::Resume(config.seeds),
-                false,
-                shutdown_timeout,
-                in_place,
-                out,
-            )
+            let run = Run { start: Start::Resume(config.seeds), setup_only: false, shutdown_seconds: shutdown_timeout, is_in_place: in_place, upgrade_without };
+run_node(&dir, &run, out)
         }
         NodeCommand::Upgrade { name, node } => {
             let client = node.cluster()?;
@@ -470,13 +465,7 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
                 true => config.api_token(&dir),
                 false => {
                     let seconds = seconds.map_or(hours * 3600, u64::from);
-                    let token = JoinToken::lasting(&config.keyring(&dir), seconds, vec![config.address]);
-                    if token.until.is_none() {
-                        eprintln!(
-                            "This token does not expire, because the cluster may still have nodes of older versions."
-                        );
-                    }
-                    token.to_string()
+                    JoinToken::lasting(&config.keyring(&dir), seconds, vec![config.address]).to_string()
                 }
             };
             out.done(&token, &json!({ "token": token }))

@@ -71,15 +71,22 @@ fn warn_if_unreachable(config: &NodeConfig) {
     }
 }
 
-/// Runs a node until it is stopped; with `setup_only` only until it is ready.
-pub(crate) fn run_node(
-    dir: &Path,
-    start: &Start,
-    setup_only: bool,
-    shutdown_seconds: u64,
-    is_in_place: bool,
-    out: Out,
-) -> Result<()> {
+/// How a node is run.
+pub(crate) struct Run {
+    pub(crate) start: Start,
+    /// The node ends as soon as it is ready.
+    pub(crate) setup_only: bool,
+    /// The time that guests have to shut down when the machine does.
+    pub(crate) shutdown_seconds: u64,
+    /// The last process has left its exports in the standard input.
+    pub(crate) is_in_place: bool,
+    /// The nodes that an upgrade from a release before 0.5.0 does not wait for.
+    pub(crate) upgrade_without: Vec<String>,
+}
+
+/// Runs a node until it is stopped.
+pub(crate) fn run_node(dir: &Path, run: &Run, out: Out) -> Result<()> {
+let Run { ref start, setup_only, shutdown_seconds, is_in_place, .. } = *run;
     static IS_STOPPING: AtomicBool = AtomicBool::new(false);
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;
@@ -114,7 +121,7 @@ pub(crate) fn run_node(
                 }
             }
         })?;
-    let mut agent = match Member::start(&dir, config, start, host.clone()) {
+    let mut agent = match Member::start(&dir, config, start, &run.upgrade_without, host.clone()) {
         Ok(agent) => agent,
         Err(error) => {
             if error.is_outside(start) {

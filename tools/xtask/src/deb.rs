@@ -12,7 +12,8 @@ pub use downloads::Downloads;
 /// Files of the source tree, with their directory in the package and their mode.
 const FILES: &[(&str, &str, &str)] = &[
     ("tools/packaging/debian/conffiles", "DEBIAN", "644"),
-    ("tools/packaging/debian/postinst", "DEBIAN", "755"),
+    ("tools/packaging/debian/preinst", "DEBIAN", "755"),
+("tools/packaging/debian/postinst", "DEBIAN", "755"),
     ("tools/packaging/debian/prerm", "DEBIAN", "755"),
     ("tools/packaging/debian/postrm", "DEBIAN", "755"),
     ("tools/packaging/systemd/environment", "etc/unibody", "644"),

@@ -29,7 +29,7 @@ fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
     let vms = Arc::new(FakeVms::default());
     vms.lock().running.insert("stray".into(), Running::default());
     let agent = wait_for("the stopped member closes its file", || {
-        match Member::start(&dir, config.clone(), &Start::Resume(Vec::new()), vms.clone()) {
+        match Member::start(&dir, config.clone(), &Start::Resume(Vec::new()), &[], vms.clone()) {
             Err(AgentError::Cluster(ClusterError::Store(StoreError::InUse(_)))) => None,
             started => Some(started.unwrap()),
         }

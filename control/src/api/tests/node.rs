@@ -54,7 +54,7 @@ impl Node {
         let start = join.map_or(Start::Init, |token| Start::Join(token.seeds));
         let token = config.api_token(dir.path());
         let vms = Arc::new(FakeVms::default());
-        let mut agent = Member::start(dir.path(), config, &start, vms.clone()).unwrap();
+        let mut agent = Member::start(dir.path(), config, &start, &[], vms.clone()).unwrap();
         serve(
             &mut agent,
             vms.clone(),

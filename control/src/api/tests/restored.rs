@@ -20,7 +20,7 @@ fn run(dir: &Path, start: &Start, act: impl FnOnce(&Cluster, &MemberHandle)) {
     let mut config = NodeConfig::load(dir).unwrap();
     config.listen = free_address();
     config.address = config.listen.clone();
-    let agent = Member::start(dir, config, start, Arc::new(FakeVms::default())).unwrap();
+    let agent = Member::start(dir, config, start, &[], Arc::new(FakeVms::default())).unwrap();
     let (handle, cluster) = (agent.handle(), agent.cluster());
     let running = std::thread::spawn(move || agent.run());
     act(&cluster, &handle);

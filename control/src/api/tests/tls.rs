@@ -1,6 +1,5 @@
 //! TLS on the port of a node.
 
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::Router;
@@ -9,15 +8,15 @@ use unibody_client::tls::{FIRST_BYTE, certificate};
 
 use super::*;
 
-/// A server without TLS, as in the first release. It gives the same answer to every request.
-pub(crate) struct PlainNode {
-    pub(crate) address: String,
+/// A server without TLS, which counts its requests.
+struct PlainNode {
+address: String,
     requests: Arc<AtomicUsize>,
     _runtime: tokio::runtime::Runtime,
 }
 
 impl PlainNode {
-    pub(crate) fn start(answer: Vec<u8>) -> Self {
+    fn start() -> Self {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let listener = runtime
             .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
@@ -27,7 +26,6 @@ impl PlainNode {
         let count = Arc::clone(&requests);
         let router = Router::new().fallback(move |_body: String| async move {
             count.fetch_add(1, Ordering::Relaxed);
-            answer
         });
         runtime.spawn(axum::serve(listener, router).into_future());
         PlainNode {
@@ -37,7 +35,7 @@ impl PlainNode {
         }
     }
 
-    pub(crate) fn requests(&self) -> usize {
+    fn requests(&self) -> usize {
         self.requests.load(Ordering::Relaxed)
     }
 }
@@ -61,18 +59,13 @@ fn get(address: &str, token: &str, security: Security) -> Result<u16, Option<Unt
 fn the_api_token_needs_tls_and_identifies_the_cluster() {
     let node = Node::start();
     assert_eq!(get(&node.address, &node.token, Security::Plain), Ok(403));
-    for security in [Security::Tls, Security::TlsIfSupported] {
-        assert_eq!(get(&node.address, &node.token, security), Ok(200));
-        assert_eq!(
-            get(&node.address, "another", security),
-            Err(Some(Untrusted::Certificate))
-        );
-    }
+    assert_eq!(get(&node.address, &node.token, Security::Tls), Ok(200));
+assert_eq!(get(&node.address, "another", Security::Tls), Err(Some(Untrusted::Certificate)));
 }
 
 #[test]
-fn a_node_without_tls_gets_the_token_only_if_that_is_allowed() {
-    let node = PlainNode::start(Vec::new());
+fn a_server_without_tls_does_not_get_the_token() {
+    let node = PlainNode::start();
     assert_eq!(
         get(&node.address, "token", Security::Tls),
         Err(Some(Untrusted::NoTls))
@@ -80,11 +73,11 @@ fn a_node_without_tls_gets_the_token_only_if_that_is_allowed() {
     let stream = Stream::open(
         &Credentials::new("token"),
         &node.address,
-        Security::TlsIfSupported,
+        Security::Tls,
         "/",
     );
     let why = stream.err().unwrap().to_string();
-    assert!(why.contains("upgrade it"), "{why}");
+    assert!(why.contains("does not speak TLS"), "{why}");
     let refusal = unibody_client::Client::new(&node.address, "token")
         .status()
         .unwrap_err();
@@ -93,22 +86,8 @@ fn a_node_without_tls_gets_the_token_only_if_that_is_allowed() {
         "{refusal:#}"
     );
     assert_eq!(node.requests(), 0);
-    get(&node.address, "token", Security::TlsIfSupported).unwrap();
-    assert_eq!(node.requests(), 1);
 }
 
-/// A node that is busy or restarts closes connections.
-#[test]
-fn a_closed_connection_does_not_lead_to_plain_http() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::scope(|scope| {
-        scope.spawn(|| drop(listener.accept()));
-        assert_eq!(get(&address, "token", Security::TlsIfSupported), Err(None));
-    });
-    listener.set_nonblocking(true).unwrap();
-    assert!(listener.accept().is_err(), "there was a second connection");
-}
 
 #[test]
 fn stalled_handshakes_do_not_keep_others_out() {

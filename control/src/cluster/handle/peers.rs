@@ -54,7 +54,6 @@ struct Terms {
     name: String,
     addresses: Vec<String>,
     bearer: String,
-    format: u32,
     idle_max: usize,
 }
 
@@ -63,14 +62,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Peers {
-    /// Finds a node. Its connections are dropped after a rotation, a new address or a new format.
+    /// Finds a node. Its connections are dropped after a rotation or a new address.
     pub(super) fn get(&self, state: &State, node: NodeId, credentials: Credentials) -> Option<Arc<Peer>> {
         let record = state.nodes.get(&node)?;
         let terms = Terms {
             name: record.name.clone(),
             addresses: record.addresses.clone(),
             bearer: credentials.bearer(),
-            format: state.format,
             idle_max: IDLE_MAX.min(IDLE_OF_ALL_MAX / state.nodes.len()),
         };
         let mut all = lock(&self.0);
@@ -146,11 +144,7 @@ impl Peer {
             .max_idle_connections(self.terms.idle_max)
             .http_status_as_error(false)
             .proxy(None);
-        let security = match self.terms.format >= FORMAT_WITH_TLS {
-            true => Security::Tls,
-            false => Security::TlsIfSupported,
-        };
-        self.credentials.agent(config.build(), security)
+        self.credentials.agent(config.build(), Security::Tls)
     }
 
     fn exchange(

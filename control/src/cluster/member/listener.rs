@@ -100,8 +100,7 @@ pub(crate) fn open(listener: TcpListener, services: Arc<Services>) -> io::Result
                 continue;
             };
             let services = Arc::clone(&services);
-            // Errors are ignored: a peer whose handshake failed was told why, or has disconnected, and failed
-            // handshakes are counted.
+            // Errors are ignored: a peer whose handshake failed was told why, or has disconnected.
             spawn("greeter", move || drop(identify(stream, &services, &place))).ok();
         }
     })?;
@@ -123,7 +122,7 @@ fn identify(stream: TcpStream, services: &Services, place: &Place) -> io::Result
     let Some(connection) = services.cluster.greet(stream, purposes).filter(|_| place.leave()) else {
         return Ok(());
     };
-    match connection.peer.purpose {
+    match connection.purpose {
         Purpose::Control => services.cluster.accept(connection),
         Purpose::Data => services.links.add(connection, None)?,
     }

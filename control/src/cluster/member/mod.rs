@@ -43,7 +43,7 @@ use unibody_client::Client;
 use unibody_dataplane::boot_time::BootTime;
 use unibody_dataplane::disk::spec::SpecError;
 use unibody_dataplane::plane::Plane;
-use unibody_state::State;
+use unibody_state::{FORMAT_SERVED, State};
 
 use super::leader::{self, Reports};
 use super::{AgentError, Handover, NodeConfig};
@@ -91,7 +91,7 @@ pub struct Member {
 
 impl Member {
     /// Starts a node. It joins the cluster, or resumes its membership, and begins to reconcile. Its disks are opened
-    /// after its first lease.
+    /// after its first lease. An upgrade from a release before 0.5.0 does not wait for the nodes named in `upgrade_without`.
     ///
     /// # Errors
     /// If the node cannot listen at its address, cannot use its state store or one of its disks, or is refused by the
@@ -100,7 +100,8 @@ impl Member {
         dir: &Path,
         config: NodeConfig,
         start: &Start,
-        host: Arc<dyn VmHost>,
+upgrade_without: &[String],
+ host: Arc<dyn VmHost>,
     ) -> Result<Self, AgentError> {
         config.check(dir)?;
         let listener = reach::listen(&config.listen, start)?;
@@ -138,7 +139,7 @@ impl Member {
         plane.set_lease(BootTime::now());
         let plane = Arc::new(plane);
         let links = Arc::new(Links::new(Arc::clone(&plane), cluster.keyring().clone()));
-        let (http, users) = tokio::sync::mpsc::channel(USERS_MAX);
+        let (http, mut users) = tokio::sync::mpsc::channel(USERS_MAX);
         let services = Services {
             cluster: Arc::clone(&cluster),
             links: Arc::clone(&links),
@@ -151,7 +152,12 @@ impl Member {
         let member = cluster.wait_member(JOIN_TIMEOUT);
         member.map_err(|error| config.explain_refusal(dir, start, error))?;
         config.check_role(dir, cluster.view().state.is_witness(node))?;
-        cluster.watch_links();
+        if matches!(start, Start::Join(_)) && cluster.view().state.format < FORMAT_SERVED {
+return Err(ClusterError::NotUpgraded.into());
+}
+// The connections of users are closed meanwhile, so that their commands do not hang.
+cluster.pass_barrier(upgrade_without, || while users.try_recv().is_ok() {})?;
+cluster.watch_links();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("agent-io")

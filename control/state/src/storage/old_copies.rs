@@ -147,17 +147,6 @@ impl State {
         self.volumes.counts().unhealthy.keys().find(has_one).cloned()
     }
 
-    /// Whether giving up a disk would erase the best remaining copy of a chunk, as it does in formats without old copies.
-    pub fn would_erase_copy(&self, disk: Disk) -> bool {
-        let is_last = |slots: &[Replica]| {
-            slots
-                .iter()
-                .all(|slot| slot.state != ReplicaState::InSync || slot.disk == disk)
-        };
-        let mut lists = self.volumes.values().flat_map(|volume| volume.chunks.lists());
-        self.format < crate::FORMAT_WITH_STAMPS
-            && lists.any(|(slots, _)| is_last(slots) && slots.iter().any(Replica::is_remnant))
-    }
 
     /// Stops counting on the old copies on a disk. If it `is_gone`, its replicas do not count as partial either.
     pub(crate) fn forget_copies(&mut self, disk: Disk, is_gone: bool) {

@@ -117,10 +117,6 @@ fn an_old_copy_counts_as_begun_after_its_slot_has_moved() {
 fn logs_of_older_formats_give_a_chunk_up_as_before() {
     for (format, keeps) in [(18, false), (19, true)] {
         let mut state = degraded(format, false);
-        assert_eq!(
-            [A, B].map(|disk| state.would_erase_copy(Disk(disk))),
-            [!keeps, false]
-        );
         state.apply_all([Command::DiskOut { disk: A, lost: true }]);
         assert_eq!(keeps_b(&state), keeps);
     }

@@ -170,13 +170,12 @@ impl Link {
                     client.lose(effects);
                 }
                 client.begin(&peer.key);
+client.encrypt(&peer.secrets);
             }
-            End::Server(server) => server.begin(&peer.key),
-        }
-        match (&mut self.end, &peer.secrets) {
-            (End::Client(client), Some(secrets)) => client.encrypt(secrets),
-            (End::Server(server), Some(secrets)) => server.encrypt(secrets),
-            (_, None) => {}
+            End::Server(server) => {
+server.begin(&peer.key);
+server.encrypt(&peer.secrets);
+}
         }
         self.incarnation = Some(peer.incarnation);
         self.lost = false;

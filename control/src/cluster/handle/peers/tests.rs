@@ -8,23 +8,21 @@ use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_state::fixtures::add_node;
 
 use super::*;
-use crate::api::tests::tls::PlainNode;
 
 const NODE: NodeId = NodeId(7);
 /// Nothing listens here.
 const CLOSED: &str = "127.0.0.1:1";
 const OK: Option<(u16, &str)> = Some((200, "7"));
 
-fn peer(peers: &Peers, addresses: &[&str], format: u32, token: &str) -> Arc<Peer> {
+fn peer(peers: &Peers, addresses: &[&str], token: &str) -> Arc<Peer> {
     let mut state = State::default();
     state.apply(&add_node(NODE, "n", CLOSED)).unwrap();
     state.nodes.get_mut(&NODE).unwrap().addresses = addresses.iter().map(|&one| one.into()).collect();
-    state.format = format;
     peers.get(&state, NODE, Credentials::new(token)).unwrap()
 }
 
 fn at(addresses: &[&str]) -> Arc<Peer> {
-    peer(&Peers::default(), addresses, FORMAT_WITH_TLS, "token")
+    peer(&Peers::default(), addresses,  "token")
 }
 
 fn read() -> Call {
@@ -45,11 +43,6 @@ fn change() -> Call {
     }
 }
 
-fn ask<T: DeserializeOwned>(node: &PlainNode, format: u32) -> Result<T, String> {
-    peer(&Peers::default(), &[&node.address], format, "token")
-        .send(&change())
-        .map_err(|why| why.error)
-}
 
 /// A server with TLS that gives these answers in turn. For `None` it closes the connection after it has read the request.
 /// Returns its address, and the number of each request's connection.
@@ -126,31 +119,17 @@ fn nodes_and_clients_pass_codes_on_and_know_whether_a_request_was_sent() {
 }
 
 #[test]
-fn connections_are_dropped_at_a_rotation_a_new_address_or_a_new_format() {
-    for (address, format, token, is_kept) in [
-        ("a:1", 9, "t", true),
-        ("b:1", 9, "t", false),
-        ("a:1", 10, "t", false),
-        ("a:1", 9, "u", false),
-    ] {
+fn connections_are_dropped_at_a_rotation_or_a_new_address() {
+    for (address, token, is_kept) in [("a:1", "t", true), ("b:1", "t", false), ("a:1", "u", false)] {
         let peers = Peers::default();
-        let before = peer(&peers, &["a:1"], 9, "t");
+        let before = peer(&peers, &["a:1"],  "t");
         assert_eq!(
-            Arc::ptr_eq(&before, &peer(&peers, &[address], format, token)),
+            Arc::ptr_eq(&before, &peer(&peers, &[address],  token)),
             is_kept
         );
     }
 }
 
-#[test]
-fn plain_http_is_used_only_until_all_nodes_are_upgraded() {
-    let node = PlainNode::start(b"7".into());
-    let why = ask::<u32>(&node, FORMAT_WITH_TLS).unwrap_err();
-    assert!(why.contains("does not speak TLS"), "{why}");
-    assert_eq!(node.requests(), 0);
-    assert_eq!(ask(&node, FORMAT_WITH_TLS - 1), Ok(7));
-    assert_eq!(node.requests(), 1);
-}
 
 #[test]
 fn a_status_longer_than_10_mib_is_read() {
@@ -165,7 +144,8 @@ fn a_status_longer_than_10_mib_is_read() {
         volumes: vec![volume; 12_000],
         ..NodeStatus::default()
     };
-    let body = serde_json::to_vec(&status).unwrap();
+    let body = serde_json::to_string(&status).unwrap();
     assert!(body.len() > 10 << 20);
-    assert_eq!(ask(&PlainNode::start(body), FORMAT_WITH_TLS - 1), Ok(status));
+    let (address, _) = server(vec![Some((200, &*body.leak()))].leak());
+assert_eq!(at(&[&address]).send(&change()), Ok(status));
 }

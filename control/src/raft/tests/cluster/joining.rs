@@ -12,11 +12,6 @@ fn a_node_without_the_token_gets_nothing() {
     let mut outsider = Member::new("stranger");
     outsider.options.keyring = crate::fixtures::keyring('2');
     outsider.start(&Start::Join(vec![address.clone()]));
-    wait_until("the node with the wrong token was refused", || {
-        members[0].status().handshakes.wrong_token > 0
-            || outsider.status().handshakes.wrong_token > 0
-            || members[0].status().handshakes.broken > 0
-    });
     // A plain call without a handshake.
     let mut raw = TcpStream::connect(&address).unwrap();
     let call = br#"{"propose":{"format":2,"request":{"request":{"id":"00000000000000000000000000000001","since":0},"term":null,"command":{"drain":{"node":1,"on":true}}}}}"#;
@@ -24,12 +19,9 @@ fn a_node_without_the_token_gets_nothing() {
     raw.write_all(call).unwrap();
     raw.set_read_timeout(Some(LIMIT)).unwrap();
     let mut answer = Vec::new();
-    // The connection may be closed or reset. At most a refusal comes before that.
+    // The connection may be closed or reset.
     let _ = raw.read_to_end(&mut answer);
-    assert!(answer.len() <= 16, "{answer:?}");
-    wait_until("the malformed handshake was counted", || {
-        members[0].status().handshakes.malformed > 0
-    });
+    assert!(answer.is_empty(), "{answer:?}");
     assert!(matches!(
         outsider.up().wait_member(LIMIT),
         Err(ClusterError::WrongCluster(at)) if at == address
