@@ -46,7 +46,7 @@ fn start(args: &Args, name: &str, devices: usize) -> Result<(Server, Vec<PathBuf
     for (number, socket) in sockets.iter().enumerate() {
         flags.push("--volume".into());
         flags.push(format!(
-            "d{number},size=16M,mirror=1,width=1,socket={}",
+            "d{number},size=16M,copies=1,width=1,socket={}",
             socket.display()
         ));
     }

@@ -97,7 +97,7 @@ pub(crate) fn unibody(args: &Args, flags: &[String], socket: PathBuf, files: Vec
 
 pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
     let socket = std::env::temp_dir().join(format!("unibody-bench-{}.sock", std::process::id()));
-    let volume = |copies: usize| format!("bench,size=1G,mirror={copies},socket={}", socket.display());
+    let volume = |copies: usize| format!("bench,size=1G,copies={copies},socket={}", socket.display());
     match *contender {
         Contender::Unibody(disks) => {
             let mut flags: Vec<String> = disks

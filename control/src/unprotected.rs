@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use unibody_client::status::{DiskStatus, NodeStatus};
 use unibody_client::text::size;
-use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_RECOVERY, FORMAT_WITH_SAFE_DEFAULTS, Nic, NodeId, State};
+use unibody_state::{FORMAT_WITH_SAFE_DEFAULTS, Nic, NodeId, State};
 
 /// Most names in one line.
 const NAMES_MAX: usize = 5;
@@ -48,7 +48,7 @@ pub(crate) fn disks<'a>(disks: impl IntoIterator<Item = &'a DiskStatus>) -> Vec<
 /// Asks for the recovery key, until the present one was exported.
 pub(crate) fn recovery_key(state: &State) -> Option<String> {
     let why = match state.recovery.key {
-        _ if state.format < FORMAT_WITH_RECOVERY || state.recovery.is_outdated => return None,
+        _ if state.recovery.is_outdated => return None,
         None => "without a recovery key, the data disks can not be used if the nodes' directories are lost",
         Some(key) if key < state.keys.rotation() => "the recovery key is older than the cluster's secret",
         Some(_) => return None,
@@ -60,7 +60,7 @@ pub(crate) fn recovery_key(state: &State) -> Option<String> {
 
 /// All of a cluster but its disks.
 pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) -> Vec<String> {
-    let (keys, is_upgraded) = (&state.keys, state.format >= FORMAT_WITH_KEYS);
+    let keys = &state.keys;
     let used = Vec::from_iter(
         state
             .networks
@@ -100,9 +100,8 @@ pub(crate) fn cluster(state: &State, reported: &BTreeMap<NodeId, NodeStatus>) ->
         .filter(|(_, network)| network.reaches_storage)
         .map(|(name, _)| name);
     let all = [
-        (!is_upgraded && state.nodes.len() > 1).then(|| "nodes of older versions do not encrypt their traffic: upgrade all nodes".into()),
-        keys.was_plain.then(|| "older versions have sent secrets unencrypted, and their join tokens do not expire: run `unibody cluster rotate`".into()),
-        (is_upgraded && state.format < FORMAT_WITH_SAFE_DEFAULTS && keys.rotation() == 0).then(|| "the API token also works without TLS: upgrade all nodes".into()),
+        keys.was_plain.then(|| "older versions have sent secrets unencrypted: run `unibody cluster rotate`".into()),
+        (state.format < FORMAT_WITH_SAFE_DEFAULTS && keys.rotation() == 0).then(|| "the API token also works without TLS: upgrade all nodes".into()),
         some_of(without_maker).map(|names| format!("some named tokens do not end with their maker, who is not known ({names}): delete them, and create them again")),
         some_of(reaching_storage).map(|names| format!("guests reach the storage network with their node's address ({names}): run `unibody network set NAME --storage off`")),
         some_of(reported.values().flat_map(|status| &status.unconfined_vms)).map(|names| format!("some VMs are not fully confined ({names}): `unibody vm status NAME` says why")),

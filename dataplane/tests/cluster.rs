@@ -2,7 +2,6 @@
 //!
 //! A simple model replaces the control state: all nodes share one configuration, and every allowed change is committed.
 
-
 #[path = "cluster/relay.rs"]
 pub(crate) mod relay;
 
@@ -50,7 +49,6 @@ fn random() -> u128 {
         .unwrap();
     u128::from_le_bytes(bytes)
 }
-
 
 /// Stands in for the control plane's handshake: both ends say who they are, and derive the keys from a random number of each.
 /// A dialer has parameters. The keys change after a few records.
@@ -130,7 +128,6 @@ impl Cluster {
         })
     }
 
-
     fn decide(&self, proposal: Proposal) -> Outcome {
         let mut config = self.config.lock().unwrap();
         if (proposal.generation, proposal.config) != (config.generation, config.config) {
@@ -204,17 +201,17 @@ impl Node {
         let stopped = Arc::new(AtomicBool::new(false));
         {
             let (plane, stopped) = (Arc::downgrade(&plane), Arc::clone(&stopped));
-std::thread::spawn(move || {
+            std::thread::spawn(move || {
                 for socket in listener.incoming() {
                     if stopped.load(Ordering::SeqCst) {
                         return;
                     }
                     let plane = plane.clone();
-std::thread::spawn(move || {
-let Ok(mut socket) = socket else { return };
-let outcome = shake_hands(&mut socket, id, incarnation, None);
-if let (Ok(peer), Some(plane)) = (outcome, plane.upgrade()) {
-plane.accept(socket, peer).ok();
+                    std::thread::spawn(move || {
+                        let Ok(mut socket) = socket else { return };
+                        let outcome = shake_hands(&mut socket, id, incarnation, None);
+                        if let (Ok(peer), Some(plane)) = (outcome, plane.upgrade()) {
+                            plane.accept(socket, peer).ok();
                         }
                     });
                 }
@@ -334,8 +331,8 @@ fn dial(
         if let Some(address) = address
             && let Ok(mut socket) = TcpStream::connect(address)
             && let Ok(peer) = shake_hands(&mut socket, id, incarnation, Some(lane.params()))
-&& peer.node == node
-&& plane.dialed(socket, peer, lane).is_ok()
+            && peer.node == node
+            && plane.dialed(socket, peer, lane).is_ok()
         {
             return;
         }

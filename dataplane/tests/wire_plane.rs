@@ -3,7 +3,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use unibody_dataplane::ids::DiskUuid;
@@ -13,7 +12,7 @@ use unibody_dataplane::wire::handshake::{Incarnation, NodeId, SessionKey};
 use unibody_dataplane::wire::record::{Cipher, HEADER, SEALED_MAX};
 
 use crate::cluster::relay::{Relay, Tamper};
-use crate::cluster::{Client, Cluster, Device, Node, faulty_disk,  memory_disk, mix, wait_until};
+use crate::cluster::{Client, Cluster, Device, Node, faulty_disk, memory_disk, mix, wait_until};
 
 const SIZE: u64 = 64 << 20;
 const BLOCKS: usize = (SIZE / 4096) as usize;
@@ -237,7 +236,10 @@ impl Intruder {
         while self.opened.len() < len {
             let mut record = vec![0; HEADER];
             self.socket.read_exact(&mut record).ok()?;
-            record.resize(HEADER + usize::from(u16::from_be_bytes([record[3], record[4]])), 0);
+            record.resize(
+                HEADER + usize::from(u16::from_be_bytes([record[3], record[4]])),
+                0,
+            );
             self.socket.read_exact(&mut record[HEADER..]).unwrap();
             let (content, _) = self.receive.open(&mut record).unwrap();
             self.opened.extend(&record[..content]);
@@ -256,7 +258,7 @@ impl Intruder {
 #[test]
 fn an_invalid_message_ends_only_its_own_connection() {
     let cluster = Cluster::new(SIZE, &uuids(2));
-    
+
     let nodes = nodes(&cluster, 2, 1);
     let (_device, mut client) = serve(&nodes[0], &cluster, 2);
     let frame = |peer: &Intruder, kind: Kind, change: &dyn Fn(&mut Head)| {
@@ -309,7 +311,9 @@ fn an_invalid_message_ends_only_its_own_connection() {
     let mut peer = Intruder::connect(&nodes[1], Lane::default());
     assert_eq!(peer.next().unwrap().kind, Kind::Disk);
     assert_eq!(peer.next().unwrap().kind, Kind::Welcome);
-    peer.send(&frame(&peer, Kind::Flush, &|head| (head.disk, head.tag) = (77, 5)));
+    peer.send(&frame(&peer, Kind::Flush, &|head| {
+        (head.disk, head.tag) = (77, 5)
+    }));
     let answer = peer.next().unwrap();
     assert_eq!((answer.kind, answer.tag, answer.flags), (Kind::Refused, 5, 4));
     assert_eq!(answer.credits, 1);
@@ -320,7 +324,6 @@ fn an_invalid_message_ends_only_its_own_connection() {
     let links = nodes[0].links();
     assert_eq!(links.iter().map(|link| link.counts.sessions).sum::<u64>(), 1);
 }
-
 
 #[test]
 fn idle_links_let_reactors_sleep() {
@@ -405,7 +408,7 @@ fn lanes_pass_no_mailbox_and_follow_a_peer_through_its_restarts() {
     owner.plane.add_node(peer.id).unwrap();
     let (_device, mut client) = serve(&owner, &cluster, 3);
     // The peer returns with more reactors, and then with fewer. It has a lane for each.
-for (boot, lanes) in [(8, 3), (9, 2), (10, 1), (11, 2)] {
+    for (boot, lanes) in [(8, 3), (9, 2), (10, 1), (11, 2)] {
         peer.kill();
         peer = peer_with_two_disks(&cluster, lanes, boot);
         wait_until("the new disks are in sync", || {
@@ -457,7 +460,7 @@ fn lanes_that_break_during_writes_lose_no_data() {
 #[test]
 fn lanes_share_disks_and_credits() {
     let cluster = Cluster::new(SIZE, &uuids(3));
-    
+
     let node = peer_with_two_disks(&cluster, 3, 7);
     // The disks, lanes and credits that the node announces.
     let lane = |number| {

@@ -8,46 +8,14 @@ use std::time::{Duration, Instant};
 use unibody_harness::figures::{range, ratio};
 use unibody_harness::{Job, JobReport, Vitastor};
 
-use crate::Args;
+use crate::args::Args;
 use crate::site::{AGED, FRESH, SPREAD, Site};
 use crate::sleeping;
+use crate::work::{WORKS, Work};
 
 /// A node narrows the queues of busy volumes for 3 s after the last request of a quiet one.
 const NEIGHBOUR_FORGOTTEN: Duration = Duration::from_millis(3500);
 
-/// Small requests go to random places, and large ones follow each other.
-#[derive(Clone, Copy)]
-pub(crate) struct Work {
-    name: &'static str,
-    pub(crate) writes: bool,
-    pub(crate) flushes: bool,
-    pub(crate) len: usize,
-    pub(crate) depth: usize,
-}
-
-const fn work(name: &'static str, writes: bool, len: usize, depth: usize) -> Work {
-    Work {
-        name,
-        writes,
-        flushes: false,
-        len,
-        depth,
-    }
-}
-
-/// Reads come first, because writes replace the aged data.
-const WORKS: [Work; 7] = [
-    work("read, depth 1", false, 4 << 10, 1),
-    work("read, depth 32", false, 4 << 10, 32),
-    work("read of 1 MiB, depth 8", false, 1 << 20, 8),
-    Work {
-        flushes: true,
-        ..work("commit, depth 1", true, 4 << 10, 1)
-    },
-    work("write, depth 1", true, 4 << 10, 1),
-    work("write, depth 32", true, 4 << 10, 32),
-    work("write of 1 MiB, depth 8", true, 1 << 20, 8),
-];
 
 /// The tables. A column is a series of samples, or the ratio of two.
 const TABLES: [&[(&str, &str, &str)]; 3] = [
@@ -82,24 +50,6 @@ const TABLES: [&[(&str, &str, &str)]; 3] = [
     ],
 ];
 
-impl Work {
-    pub(crate) fn is_random(&self) -> bool {
-        self.len < 1 << 20
-    }
-
-    fn job(&self, mib: &Range<u64>, seconds: u32, seed: usize) -> Job {
-        Job(format!(
-            "rw={}{} bs={} iodepth={} fsync={} offset={}M size={}M norandommap time_based runtime={seconds} randrepeat=0 randseed={seed}",
-            if self.is_random() { "rand" } else { "" },
-            if self.writes { "write" } else { "read" },
-            self.len,
-            self.depth,
-            u8::from(self.flushes),
-            mib.start,
-            mib.end - mib.start
-        ))
-    }
-}
 
 /// Runs `work`. Also returns its seconds, and those for which all cores together were working meanwhile.
 fn with_cpu<T>(work: impl FnOnce() -> T) -> (T, f64, f64) {

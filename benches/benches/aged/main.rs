@@ -1,86 +1,27 @@
 //! Ages the disks of VMs with writes, backups, snapshots and trims, and compares them with fresh ones, restic, another build and
 //! Vitastor. `benches/README.md` has the method. Under a test runner it runs as `--quick --skip-counts`.
 
+mod args;
 mod ext4;
 mod loads;
 mod month;
 mod site;
 mod sleeping;
+mod work;
 
 use std::ops::Range;
-use std::path::PathBuf;
 
-use clap::{Parser, value_parser};
+use args::Args;
+use clap::Parser;
 use ext4::Ext4;
 use loads::Contenders;
 use month::{Backup, Guest};
 use site::{AGED, FRESH, Site};
 use unibody_harness::figures::{range, ratio};
-use unibody_harness::{Cost, Job, Metered, Place, Plan, Upkeep, Vitastor, parse_data_size};
+use unibody_harness::{Cost, Job, Metered, Place, Plan, Upkeep, Vitastor};
 
 const OTHER: &str = "the other program";
 
-/// Measures aged volumes on three nodes. It needs root, e2fsprogs, restic, iproute2, nftables and two idle cores.
-#[derive(Parser)]
-struct Args {
-    /// The size of the file system [default: 512M].
-    #[arg(long, value_parser = parse_data_size)]
-    size: Option<u64>,
-    /// The days of aging.
-    #[arg(long, default_value = "30", default_value_if("quick", "true", "3"), value_parser = value_parser!(u32).range(2..))]
-    days: u32,
-    /// The VMs that age. The first is measured.
-    #[arg(long, default_value = "3", default_value_if("quick", "true", "1"), value_parser = value_parser!(u8).range(1..=3))]
-    clones: u8,
-    /// The length of a run.
-    #[arg(long, default_value = "10", default_value_if("quick", "true", "1"), value_parser = value_parser!(u32).range(1..))]
-    seconds: u32,
-    /// The runs of each load.
-    #[arg(long, default_value = "5", default_value_if("quick", "true", "1"), value_parser = value_parser!(u8).range(1..))]
-    runs: u8,
-    /// The directory for devices, raw files and repositories.
-    #[arg(long, default_value = "/dev/shm")]
-    dir: PathBuf,
-    /// Give the devices of the aged and fresh volumes a volatile cache, so that they need flushes.
-    #[arg(long)]
-    volatile_cache: bool,
-    /// Also measure a cluster of this program.
-    #[arg(long, value_parser = |path: &str| std::fs::canonicalize(path))]
-    beside: Option<PathBuf>,
-    /// Leave out the counts on an idle cluster.
-    #[arg(long)]
-    skip_counts: bool,
-    /// Only show that the benchmark works.
-    #[arg(long)]
-    quick: bool,
-    /// Cargo passes this.
-    #[arg(long, hide = true)]
-    bench: bool,
-}
-
-impl Args {
-    fn bytes(&self) -> u64 {
-        self.size.unwrap_or(if self.quick { 32 << 20 } else { 512 << 20 })
-    }
-
-    fn place(&self) -> Place {
-        Place::within(&self.dir)
-    }
-
-    /// For our program, and for the other one. All reactors share core 0. The load has core 1.
-    fn plans(&self) -> impl Iterator<Item = Plan> {
-        let programs = [None].into_iter().chain(self.beside.clone().map(Some));
-        programs.map(|program| Plan {
-            place: self.place(),
-            program,
-            ..Plan::with(if self.quick { &[] } else { &["--cores", "0"] })
-        })
-    }
-
-    fn start(&self, plan: Plan) -> Option<Metered> {
-        Metered::start(plan, (8 * self.bytes()).max(2 << 30), self.volatile_cache)
-    }
-}
 
 /// Prints the samples of our site beside those of each peer, and of the other site.
 fn print_rows(what: &str, sites: impl IntoIterator<Item = Vec<f64>>, peers: &[(&str, Vec<f64>)]) {

@@ -119,7 +119,7 @@ impl Guest {
         }
         site.nodes.run(
             n,
-            &format!("backup restore vm{n} --volume --from ./vm{n} --as restored{n}"),
+            &format!("backup restore vm{n} --is-volume --repository ./vm{n} --name restored{n}"),
         );
         compare(format!("restored{n}"), &self.disk.content);
         site.nodes.run(n, &format!("volume delete restored{n}"));

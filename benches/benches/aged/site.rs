@@ -65,7 +65,7 @@ impl Site {
         });
         nodes.run(1, &format!("image create base --from {image}"));
         let clone = |n| {
-            nodes.run(n, &format!("backup connect --to ./vm{n}"));
+            nodes.run(n, &format!("backup connect --repository ./vm{n}"));
             (
                 format!("vm{n}"),
                 nodes.create_vm(n, &format!("vm{n}"), "base", bytes),
@@ -96,7 +96,7 @@ impl Site {
     /// Takes or deletes a snapshot of a clone.
     pub(crate) fn snapshot(&self, verb: &str, clone: usize, name: &str) {
         self.nodes
-            .run(clone, &format!("snapshot {verb} vm{clone} {name} --volume"));
+            .run(clone, &format!("snapshot {verb} vm{clone} {name} --is-volume"));
     }
 
     /// Writes and discards blocks of a clone, and flushes.

@@ -8,7 +8,7 @@ use blkio::{Blkio, Completion, ReqFlags};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use unibody_tests::sim::common::random::Random;
 
-use crate::loads::Work;
+use crate::work::Work;
 
 /// The tag of the flush that follows a write.
 const FLUSH: usize = usize::MAX;

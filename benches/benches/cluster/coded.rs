@@ -62,7 +62,7 @@ impl<'a> Scene<'a> {
         Scene {
             args,
             coded: filled(&cluster, "coded", bytes, &format!("--code {scheme}")),
-            mirrored: filled(&cluster, "mirrored", bytes, &format!("--mirror {copies}")),
+            mirrored: filled(&cluster, "mirrored", bytes, &format!("--copies {copies}")),
             peer: Vitastor::find(bytes),
             cluster,
             _disks: disks,
@@ -208,7 +208,7 @@ impl<'a> Scene<'a> {
             |run| hot("rw=randwrite iodepth=32", run),
             true,
         );
-        self.run("snapshot take mirrored s");
+        self.run("snapshot create mirrored s");
         // Each run writes to a sixth of the extents of its own part.
         let part = bytes / 6;
         let first = |run| {
@@ -253,7 +253,7 @@ pub(crate) fn measure(dir: &Path, args: &Args, scheme: Scheme) {
         &scene.cluster,
         "rest",
         rest >> 20 << 20,
-        &format!("--mirror {copies}"),
+        &format!("--copies {copies}"),
     );
     scene.read();
     scene.write();

@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// The terms of Raft that the nodes are in.
 fn terms(site: &Site) -> Vec<String> {
     let agent = Agent::from(Agent::config_builder().proxy(None).build());
-    let bearer = format!("Bearer {}", site.cluster.token(&["--api"]));
+    let bearer = format!("Bearer {}", site.cluster.token(&["--for-api"]));
     let term = |node| {
         let request = agent
             .get(format!("http://{}/metrics", site.cluster.address(node)))

@@ -76,7 +76,7 @@ impl Site {
         let mut cluster = Plan { disk: "1T", ..plan }.start(nodes.min(3), 3);
         (4..=nodes).for_each(|node| cluster.join(node, true));
         cluster.run(1, &["cluster", "set", "--balance", "off"]);
-        let api = Client::new(&cluster.address(1), &cluster.token(&["--api"]));
+        let api = Client::new(&cluster.address(1), &cluster.token(&["--for-api"]));
         Site { cluster, api }
     }
 

@@ -11,7 +11,7 @@ use crate::node::{Bench, measure_idle, row, seconds};
 pub(crate) fn measure(bench: &Bench) {
     let nodes = cluster::start();
     let run = |line: &str| nodes.run(1, &words(line));
-    run("vm create golden --disk 4G --memory 64M --no-start");
+    run("vm create golden --disk-size 4G --memory 64M --no-start");
     let mut made = 0;
     for count in if bench.quick { &[10][..] } else { &[0, 100, 1000] } {
         if *count > made {

@@ -25,7 +25,7 @@ pub(crate) fn start() -> Cluster {
 
 /// Creates volumes over one connection.
 fn creator(nodes: &Cluster) -> impl Fn(Value) + use<> {
-    let (address, token) = (nodes.address(1), nodes.token(&["--api"]));
+    let (address, token) = (nodes.address(1), nodes.token(&["--for-api"]));
     let api = Agent::from(Agent::config_builder().proxy(None).build());
     move |volume| {
         let request = api

@@ -145,10 +145,10 @@ pub(crate) fn standby(bench: &Bench) {
     for (number, bytes) in [1_u64 << 40, 1 << 30].repeat(runs(bench)).into_iter().enumerate() {
         let run =
             |site: &Cluster, line: &str| site.run(1, &words(&line.replace("VM", &format!("vm{number}"))));
-        run(&first, "volume create VM --size 32M --mirror 1");
+        run(&first, "volume create VM --size 32M --copies 1");
         run(
             &first,
-            &format!("volume create VM-data --size {bytes} --mirror 1"),
+            &format!("volume create VM-data --size {bytes} --copies 1"),
         );
         let (name, path) = (format!("vm{number}"), first.str("vm.toml"));
         let kernel = unibody_vmm_adapter::guest::BUILT_IN;
@@ -168,7 +168,7 @@ pub(crate) fn standby(bench: &Bench) {
                     ),
                 );
             }
-            first.json(1, &["backup", "run", &name])["backup"]["added"]
+            first.json(1, &["backup", "create", &name])["backup"]["added"]
                 .as_f64()
                 .expect("a backup reports what it has added")
         };

@@ -27,7 +27,7 @@ fn on_cores(bench: &Bench, cores: &str) {
     let file = node.str("vm.toml");
     let mut definition = "name = 'vm'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n".to_owned();
     for n in 0..DISKS {
-        run(&format!("volume create v{n} --size 64M --mirror 1"));
+        run(&format!("volume create v{n} --size 64M --copies 1"));
         definition += &format!("[[volumes]]\nname = 'v{n}'\n");
     }
     fs::write(&file, definition).expect("the definition should be written");
@@ -45,7 +45,7 @@ fn on_cores(bench: &Bench, cores: &str) {
             });
         }
         for n in 0..if bench.quick { 3 } else { 200 } {
-            run(&format!("snapshot take vm s{n}"));
+            run(&format!("snapshot create vm s{n}"));
         }
         is_over.store(true, Ordering::Relaxed);
     });

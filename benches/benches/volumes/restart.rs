@@ -53,7 +53,7 @@ fn measure_case(case: &Case) {
     let place = |name: &str| dir.str(name);
     let disks: Vec<_> = (0..case.disks).map(|n| place(&format!("d{n}"))).collect();
     let (state, socket) = (place("state"), place("v.sock"));
-    let volume = format!("v,size={},mirror=1,socket={socket}", case.volume);
+    let volume = format!("v,size={},copies=1,socket={socket}", case.volume);
     let mut serve = vec!["serve", "--state", &state, "--volume", &volume];
     for disk in &disks {
         runs(&["disk", "format", disk, "--size", &case.disk.to_string()]);

@@ -37,7 +37,7 @@ impl<'a> Alone<'a> {
             _node: start(&serve),
         };
         alone.run(&format!(
-            "volume create v --size {size} --mirror {} --socket {}",
+            "volume create v --size {size} --copies {} --socket {}",
             disks.len(),
             alone.socket
         ));
@@ -97,7 +97,7 @@ pub(crate) fn take(bench: &Bench) {
         let mut times = Vec::new();
         for n in 0..if bench.quick { 7 } else { 250 } {
             guest.write(scattered(gib << 30, n * 16, 16));
-            times.push(1000.0 * timed(|| alone.run(&format!("snapshot take v s{n}"))));
+            times.push(1000.0 * timed(|| alone.run(&format!("snapshot create v s{n}"))));
             if [7, 100, 250].contains(&times.len()) {
                 spread(
                     &format!("{gib} GiB, snapshots {} to {}, ms", n - 5, n + 1),
@@ -158,7 +158,7 @@ pub(crate) fn overwrite(bench: &Bench) {
         let mut guest = Guest::connect(&alone.socket);
         guest.fill(size);
         let plain = write_twice(&mut guest, size)[1];
-        alone.run("snapshot take v s");
+        alone.run("snapshot create v s");
         let [first, second] = write_twice(&mut guest, size);
         drop((guest, alone));
 
@@ -220,9 +220,9 @@ pub(crate) fn sweep(bench: &Bench) {
     };
     let mut all = Vec::new();
     for _ in 0..runs {
-        alone.run("snapshot take v s");
+        alone.run("snapshot create v s");
         write_twice(&mut guest, size);
-        alone.run("snapshot take v flushed");
+        alone.run("snapshot create v flushed");
         let mut p99 = |time| p99_of_reads(&mut guest, size, time);
         // The disks are marked clean meanwhile.
         p99(time / 3.0);
@@ -264,7 +264,7 @@ pub(crate) fn backup(bench: &Bench) {
             .expect("the files should be written");
         alone.run("volume delete v");
         alone.run(&format!(
-            "volume create v --from {raw} --mirror 1 --socket {}",
+            "volume create v --from {raw} --copies 1 --socket {}",
             alone.socket
         ));
         let restic = |args: &[&str]| {
@@ -274,7 +274,11 @@ pub(crate) fn backup(bench: &Bench) {
         };
         restic(&["init"]);
         let both = || {
-            let our = timed(|| alone.run(&format!("backup run v --to {ours} --password-file {password}")));
+            let our = timed(|| {
+                alone.run(&format!(
+                    "backup create v --repository {ours} --password-file {password}"
+                ))
+            });
             (our, timed(|| restic(&["backup", &raw])))
         };
         let first = both();

@@ -34,7 +34,7 @@ fn measure_on(nodes: usize, volumes: usize, rounds: u8) {
     install(&installed, 0);
     (plan.disk, plan.program) = ("20G", Some(installed.clone()));
     let (cluster, longest_us) = (plan.start(nodes, nodes), AtomicU64::new(0));
-    let flags = [format!("--size={SIZE}"), format!("--mirror={}", nodes.min(2))];
+    let flags = [format!("--size={SIZE}"), format!("--copies={}", nodes.min(2))];
     let connect = |number| {
         let name = format!("v{number}");
         cluster.run(

@@ -58,7 +58,7 @@ pub struct ClusterStatus {
     /// Why a failure domain may not fail, for each that may not. Empty if any one may. Null for a single node.
     #[serde(default)]
     pub risks: Option<BTreeMap<String, Vec<String>>>,
-    /// Identifies the cluster in its backups. Absent until all nodes support standbys.
+    /// Identifies the cluster in its backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// The shutdown of the cluster, until it resumes.
@@ -80,7 +80,7 @@ pub struct Space {
     /// Space for volumes with two copies. Zero if all disks are in one failure domain.
     pub usable: u64,
     /// Whether `usable` leaves room to copy everything again after the loss of any node. That needs two failure domains
-    /// to be left. Older nodes do not say.
+    /// to be left.
     #[serde(default)]
     pub spare: Option<bool>,
     /// Space that all copies of the volumes would take if the volumes were full.
@@ -177,7 +177,7 @@ pub struct VolumeSummary {
     pub owner: Option<String>,
     /// Number of the current term of ownership. It grows whenever a node becomes the owner or renews its ownership.
     pub generation: u32,
-    /// Number of its configuration. It grows with each committed change of the volume. Older nodes give 0.
+    /// Number of its configuration. It grows with each committed change of the volume.
     #[serde(default)]
     pub configuration: u32,
     /// The VM that uses the volume.

@@ -1,6 +1,6 @@
 //! Connects to the API of a node, for the program and for other nodes.
 //!
-//! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster. 
+//! Over TLS the token is sent only after the node has proven that it belongs to the token's cluster.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use ureq::unversioned::transport::{
 };
 
 use crate::tls;
-
 
 /// Whether a connection is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +103,6 @@ impl Credentials {
         tls::key_in(&self.token).is_none()
     }
 
-
     /// The certificate of the cluster, as PEM.
     pub fn certificate(&self) -> String {
         tls::certificate(&self.token)
@@ -158,11 +156,11 @@ impl Connector for NodeConnector {
 impl NodeConnector {
     fn open(&self, details: &ConnectionDetails) -> Result<Box<dyn Transport>, ureq::Error> {
         let tcp = TcpConnector::default().connect(details, None::<()>)?;
-let tcp = Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?);
-Ok(match self.security {
-Security::Plain => tcp,
-Security::Tls => Box::new(self.handshake(tcp, details)?),
-})
+        let tcp = Box::new(tcp.ok_or(ureq::Error::ConnectionFailed)?);
+        Ok(match self.security {
+            Security::Plain => tcp,
+            Security::Tls => Box::new(self.handshake(tcp, details)?),
+        })
     }
 
     fn handshake(&self, tcp: Box<dyn Transport>, details: &ConnectionDetails) -> io::Result<Encrypted> {

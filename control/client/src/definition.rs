@@ -1,24 +1,23 @@
 //! The definition of a VM, in the form in which a cluster keeps it.
 //!
-//! Nodes of earlier versions refuse unknown keys in `spec`, and ignore those beside it. So `machine` is kept beside it.
+//! The table `machine` is stored beside `spec`, not in it.
 
 use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use unibody_state::{
-    FORMAT_OLDEST, FORMAT_WITH_ADDRESSES, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, FORMAT_WITH_MIGRATION,
-    FORMAT_WITH_NETWORKS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Filter, VmLabels, VmRules,
-};
+use unibody_state::{FORMAT_WITH_SAFE_DEFAULTS, Filter, VmLabels, VmRules};
 use unibody_vmm_adapter::guest::BUILT_IN;
 use unibody_vmm_adapter::spec::{Boot, Machine, NAME_BYTES_MAX, NetworkSpec};
-use unibody_vmm_adapter::{CloudInit, Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
+use unibody_vmm_adapter::{Feature, Firmware, VmSpec, VmmKind, VmmName, VolumeSpec};
 
 use crate::vm_control::{NicLink, NicNeed, VmChange, VmNeeds};
 use crate::{Target, text};
 
-/// The hardware that [`FORMAT_WITH_GUESTS`] has added. A definition with it is refused for a built-in VMM that lacks it. Other
+mod format;
+
+/// The hardware that imported guests need. A definition with it is refused for a built-in VMM that lacks it. Other
 /// features are checked only at the start, since stored definitions may lack them.
 const IMPORTED_HARDWARE: [Feature; 5] = [
     Feature::Sata,
@@ -295,22 +294,16 @@ impl Definition {
                 },
             })
         };
-        let has_mtu = spec.networks.iter().any(|nic| nic.mtu.is_some());
-        // Nodes with format 6 have no cloud-init, and boot only a kernel or a firmware that the definition names.
-        let has_new_boot =
-            spec.cloud_init.is_some() || spec.boot.kernel.is_none() && spec.boot.firmware.is_none();
         let rules = VmRules {
             nodes: spec.nodes.clone(),
             apart: spec.apart.clone(),
             order: spec.order,
             stays: !spec.balance,
         };
-        let is_filtered = |nic: &NetworkSpec| !nic.addresses.is_empty() || nic.allow.is_some();
-        let imported = || {
-            spec.requires()
-                .filter(|(feature, _)| IMPORTED_HARDWARE.contains(feature))
-        };
-        for (feature, key) in imported() {
+        for (feature, key) in spec
+            .requires()
+            .filter(|(feature, _)| IMPORTED_HARDWARE.contains(feature))
+        {
             if let Some(vmm) = self.vmm_without(feature) {
                 let other = VmmKind::with(feature);
                 return Err(format!(
@@ -322,40 +315,6 @@ impl Definition {
             tags: spec.tags.clone(),
             protected: spec.protected,
         };
-        let has_new_device =
-            imported().next().is_some() || spec.agent || spec.generation_id || spec.cdrom_drive;
-        let has_record = |one: &CloudInit| one.once.is_some() || one.revoked != Default::default();
-        let formats = [
-            (
-                FORMAT_WITH_SAFE_DEFAULTS,
-                spec.cloud_init.iter().any(has_record)
-                    || spec.stay_off.is_some()
-                    || spec.freeze_as_full_backup
-                    || spec.volumes.iter().any(|disk| disk.serial.is_some()),
-            ),
-            (FORMAT_WITH_ADDRESSES, spec.updates_network()),
-            (
-                FORMAT_WITH_VMMS,
-                self.defined_vmm().is_some() || spec.machine.has_new_keys(),
-            ),
-            (
-                FORMAT_WITH_GUESTS,
-                has_new_device || !spec.freeze || !spec.notes.is_empty() || labels != VmLabels::default(),
-            ),
-            (
-                FORMAT_WITH_FILTERS,
-                spec.free_page_reporting || spec.networks.iter().any(|nic| nic.vhost || is_filtered(nic)),
-            ),
-            (
-                FORMAT_WITH_MIGRATION,
-                spec.cpu.is_some() || rules != VmRules::default(),
-            ),
-            (
-                FORMAT_WITH_NETWORKS,
-                spec.cluster_key().is_some() || !spec.ha || spec.display || has_mtu || has_new_boot,
-            ),
-        ];
-        let format = formats.into_iter().find(|(_, is_needed)| *is_needed);
         let needs = VmNeeds {
             name: spec.name.clone(),
             memory: spec.memory.0,
@@ -363,7 +322,7 @@ impl Definition {
             nics: spec.networks.iter().map(nic).collect::<Result<_, String>>()?,
             publish: spec.publish.iter().map(|port| (port.node, port.guest)).collect(),
             ha: spec.ha,
-            format: format.map_or(FORMAT_OLDEST, |(format, _)| format),
+            format: format::needed(spec),
             rules,
             labels,
         };

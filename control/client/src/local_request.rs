@@ -122,14 +122,6 @@ pub enum LocalRequest {
         /// The number of changes.
         count: u64,
     },
-    /// Report the node's scheduled backups, and let them go on. The leader asks this.
-    // Only leaders of version 0.4.0 send this request, and nodes of later versions refuse it.
-    Backups {
-        /// The ticket in the node's last answer. With any other, the request only reports.
-        ticket: u64,
-        /// A run to start.
-        start: Option<crate::backups::BackupOrder>,
-    },
 }
 
 impl LocalRequest {

@@ -65,8 +65,8 @@ pub enum Cause {
     NotReleased,
 }
 
-/// Nodes up to version 0.4.0 send no cause, and the control socket has no key for one. Their answers have these fixed phrases.
-const RELEASED_PHRASES: [(&str, Cause); 8] = [
+/// The control socket has no key for a cause, and release 0.5.0 sends none for some errors. These answers have fixed phrases.
+const PHRASES: [(&str, Cause); 6] = [
     (" is not served on this node", Cause::NotServed),
     (
         "a volume is being attached or detached: try again",
@@ -74,8 +74,6 @@ const RELEASED_PHRASES: [(&str, Cause); 8] = [
     ),
     ("snapshots of a volume", Cause::AtLimit),
     ("unknown variant", Cause::UnknownRequest),
-    ("unknown field `unfinished`", Cause::UnknownRequest),
-    ("unknown field `hold`", Cause::UnknownRequest),
     ("unknown field `force`", Cause::UnknownRequest),
     ("can not be taken back", Cause::NotReleased),
 ];
@@ -150,7 +148,7 @@ impl Problem {
 
     /// Adds the cause to an answer that came with these headers.
     pub fn received(self, headers: &HeaderMap) -> Self {
-        let found = RELEASED_PHRASES
+        let found = PHRASES
             .into_iter()
             .find(|(phrase, cause)| match headers.get(Cause::HEADER) {
                 Some(name) => name == cause.name(),

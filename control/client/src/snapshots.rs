@@ -147,7 +147,7 @@ pub struct Changes {
     pub size: u64,
     /// The numbers of the pieces of 16 MiB that may differ, ascending. All others are equal.
     pub pieces: Vec<u64>,
-    /// For each of these pieces, a bit for every MiB that may differ; the lowest is the first. Older nodes leave it out.
+    /// For each of these pieces, a bit for every MiB that may differ; the lowest is the first.
     #[serde(default)]
     pub parts: Vec<u16>,
 }

@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use unibody_state::{
-    BackupJob, BackupRepository, BackupRule, FORMAT_WITH_DAMAGE, Retention, Schedule, Timing, why_unfinished,
-};
+use unibody_state::{BackupJob, BackupRepository, BackupRule, Retention, Schedule, Timing, why_unfinished};
 
-use crate::api::{Cause, NewVolume, Resize};
+use crate::api::{NewVolume, Resize};
 use crate::backups::{BackupRequest, BackupSettings, NewBackupSchedule, SureTime};
 use crate::cluster::{Client, path, segment};
 use crate::layout::{DiskClass, LayoutChange};
@@ -177,18 +175,7 @@ impl Target {
     }
 
     /// Creates a volume. Returns the warning of a node by itself; for a cluster see [`Target::space_warning`].
-    /// Nodes of older versions do not mark it as unfinished.
     pub fn create_volume(&self, new: &NewVolume, serving: &Serving) -> Result<Option<String>> {
-        let unmarked = || {
-            let unfinished = false;
-            self.create_volume(
-                &NewVolume {
-                    unfinished,
-                    ..new.clone()
-                },
-                serving,
-            )
-        };
         match self {
             Target::Alone(control) => {
                 let spec = VolumeSpec {
@@ -200,15 +187,7 @@ impl Target {
                     unfinished: new.unfinished,
                     ..serving.spec(&new.name, new.read_only)?
                 };
-                match call_for_warning(control, &Request::VolumeCreate(spec)) {
-                    Err(why) if new.unfinished && Cause::of(&why) == Some(Cause::UnknownRequest) => {
-                        unmarked()
-                    }
-                    answer => answer,
-                }
-            }
-            Target::Cluster(client) if new.unfinished && client.status()?.format < FORMAT_WITH_DAMAGE => {
-                unmarked()
+                call_for_warning(control, &Request::VolumeCreate(spec))
             }
             Target::Cluster(client) => for_size(client, new.size).post("/v1/volumes", new).map(|()| None),
         }

@@ -38,33 +38,28 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// Decodes UTF-8, with or without a byte order mark, and UTF-16 with one, which Windows calls "Unicode".
 ///
 /// # Errors
-/// When the text has another encoding. The error says which one it seems to be, and what to do.
-pub fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
-    match bytes[..] {
-        [0xff, 0xfe, ..] => return from_utf16(&bytes[2..], u16::from_le_bytes),
-        [0xfe, 0xff, ..] => return from_utf16(&bytes[2..], u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, ..] => drop(bytes.drain(..3)),
-        _ => {}
+/// When the text has another encoding. The error names the line, and says what to do.
+pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&bytes);
+    let is_wrong = |c: char| c == '\0' || has_errors && c == char::REPLACEMENT_CHARACTER;
+    match text.lines().position(|line| line.contains(is_wrong)) {
+        Some(line) => Err(format!(
+            "line {} has a character that is not UTF-8 text: save it as UTF-8",
+            line + 1
+        )),
+        None => Ok(text.into_owned()),
     }
-    if bytes.contains(&0) {
-        let why =
-            "it has zero bytes, so it is UTF-16 without a byte order mark, or not a text: save it as UTF-8";
-        return Err(why.into());
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = good.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("line {line} has a character that is not UTF-8: save it as UTF-8")
-    })
 }
 
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (pairs, rest) = bytes.as_chunks();
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    match String::from_utf16(&units) {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err("it starts like UTF-16, but is damaged: save it as UTF-8".into()),
-    }
+/// Seconds since 1970 as a time. Numbers beyond the year 9999 give 1970.
+pub fn timestamp(seconds: u64) -> jiff::Timestamp {
+    jiff::Timestamp::from_second(seconds.try_into().unwrap_or_default()).unwrap_or_default()
+}
+
+/// Seconds since 1970 in this machine's time zone, in a format of `strftime`.
+pub fn local_time(seconds: u64, format: &str) -> String {
+    let time = timestamp(seconds).to_zoned_datetime(jiff::tz::TimeZone::system());
+    time.strftime(format).to_string()
 }
 
 /// [`read`], with the path in the error.
@@ -216,9 +211,9 @@ mod tests {
         assert_eq!(decode(Vec::new()).as_deref(), Ok(""));
         for (bytes, says) in [
             (&b"a\n\nb\n gr\xf6\xdfe"[..], "line 4"),
-            (b"n\0a\0m\0e\0", "UTF-16 without"),
-            (b"\xff\xfen\0a", "damaged"),
-            (b"\xff\xfe\0\xd8", "damaged"),
+            (b"n\0a\0m\0e\0", "line 1"),
+            (b"\xff\xfen\0a", "line 1"),
+            (b"\xff\xfe\0\xd8", "line 1"),
         ] {
             let error = decode(bytes.to_vec()).unwrap_err();
             assert!(

@@ -34,7 +34,7 @@ pub struct NodeUsage {
     pub volumes: BTreeMap<String, BTreeMap<String, u64>>,
     /// The running VMs, by name.
     pub vms: BTreeMap<String, VmUsage>,
-    /// The whole machine. Null for an older node, and a node by itself.
+    /// The whole machine. Null for a node by itself.
     #[serde(default)]
     pub machine: Option<MachineUsage>,
 }

@@ -34,9 +34,7 @@ fn header(text: &str) -> String {
 }
 
 pub(super) fn letter(Mail { from, to, .. }: &Mail, message: &Message, now: u64) -> String {
-    let date = chrono::DateTime::from_timestamp(now.cast_signed(), 0)
-        .unwrap_or_default()
-        .to_rfc2822();
+    let date = unibody_client::text::timestamp(now).strftime("%a, %-d %b %Y %H:%M:%S +0000");
     let (subject, body) = (
         header(&message.subject),
         BASE64_MIME.encode(message.text.replace('\n', "\r\n").as_bytes()),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_state::{FORMAT_WITH_USERS, State};
+use unibody_state::State;
 
 use crate::unprotected::{recovery_key, some_of};
 
@@ -37,7 +37,7 @@ fn backups(state: &State) -> Option<(String, String)> {
 
 /// The subject, the title and the text of each.
 pub(super) fn missing(state: &State) -> Vec<(&'static str, String, String)> {
-    let receiver = (state.format >= FORMAT_WITH_USERS && state.alerts.receivers.is_empty()).then(|| {
+    let receiver = state.alerts.receivers.is_empty().then(|| {
         let advice = "A failed disk or backup shows only in the status: run `unibody alert create`";
         ("Nobody receives alerts".into(), advice.into())
     });

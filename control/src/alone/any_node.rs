@@ -87,11 +87,7 @@ impl Alone {
     pub(super) fn start_chores(&self) -> std::io::Result<()> {
         let (any_node, mut chores) = (self.handle.clone(), Chores::default());
         let control = self.options.control.iter();
-        let servers = Servers {
-            me: NodeId::LOCAL,
-            environment: control.map(|path| ("UNIBODY_CONTROL", path.into())).collect(),
-            silence: Default::default(),
-        };
+        let servers = Servers::Alone(control.map(|path| ("UNIBODY_CONTROL", path.into())).collect());
         let mut scheduler = Scheduler::default();
         spawn("chores", move || {
             while let Ok(state) = any_node.state() {

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use unibody_state::{FORMAT_WITH_KEYS, FORMAT_WITH_SAFE_DEFAULTS, Role};
+use unibody_state::Role;
 
 use super::Api;
 use super::connections::Connection;
@@ -129,7 +129,6 @@ pub(super) async fn read_body(
         )),
     }
 }
-
 
 /// Checks the credential of a request, and adds its [`Identity`] and its [`Permit`] unless the route needs none.
 fn authorize(api: Api, head: &mut Parts, route: &str) -> Result<(), Failure> {

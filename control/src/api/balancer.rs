@@ -7,11 +7,10 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use unibody_client::moves::{Advice, AdvisedMove, BalanceSetting};
 use unibody_state::planner::load::Plan;
-use unibody_state::{Command, FORMAT_WITH_MIGRATION, MigrationCommand};
+use unibody_state::{Command, MigrationCommand};
 
 use super::extract::JsonBody;
 use super::{Api, Done};
-use crate::cluster::handle::propose::check_format;
 use crate::duties::balancer::plan;
 use crate::failure::name_of;
 use crate::stream::PASSED_ON;
@@ -19,15 +18,12 @@ use crate::stream::PASSED_ON;
 /// What the balancer would move now, and why. Nothing is changed.
 #[utoipa::path(get, path = "/v1/balance", responses((status = 200, body = Advice)))]
 pub(super) async fn advice(State(api): State<Api>, headers: HeaderMap) -> Json<Advice> {
-    let state = Arc::clone(&api.upgraded_view().await.0.state);
+    let state = Arc::clone(&api.view().await.0.state);
     let mut advice = Advice {
         balance: state.balancing,
         ..Advice::default()
     };
     let planned = match api.cluster.status().leader {
-        _ if state.format < FORMAT_WITH_MIGRATION => {
-            Err("some nodes run an older version of the program".into())
-        }
         _ if state.nodes.len() == 1 || state.vms.is_empty() => Ok(Plan::default()),
         Some(leader) if leader == api.me => plan(&api, &api.duties.minutes, &state).await,
         Some(leader) if !headers.contains_key(PASSED_ON) => {
@@ -55,7 +51,6 @@ pub(super) async fn advice(State(api): State<Api>, headers: HeaderMap) -> Json<A
 /// Sets whether the balancer moves VMs, only advises in events, or does nothing.
 #[utoipa::path(put, path = "/v1/balance", request_body = BalanceSetting, responses((status = 204)))]
 pub(super) async fn set_balancing(State(api): State<Api>, JsonBody(new): JsonBody<BalanceSetting>) -> Done {
-    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_MIGRATION)?;
     api.propose_no_content(Command::Migration(MigrationCommand::SetBalancing(new.balance)))
         .await
 }

@@ -15,14 +15,13 @@ use unibody_client::layout::DiskClass;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::DiskStatus;
 use unibody_dataplane::ids::DiskUuid;
-use unibody_state::{AbsentDisk, Command, Disk, FORMAT_WITH_STAMPS, NodeId, State as Control, parts};
+use unibody_state::{AbsentDisk, Command, Disk, NodeId, State as Control, parts};
 
 use super::events::Wording;
 use super::extract::{JsonBody, Path};
 use super::{Api, Done, Reply};
 use crate::cluster::handle::ask::Reported;
 use crate::cluster::handle::outage::{online, why_uncertain};
-use crate::cluster::handle::propose::check_format;
 use crate::cluster::older_copies;
 use crate::disks::last_copies;
 use crate::failure::{Failure, bad_request, conflict};
@@ -41,7 +40,6 @@ pub(super) async fn set_disk_class(
     let Named::Known(found) = KnownDisk::by_name(&api, &name).await? else {
         return Err(conflict(format!("disk {name} is not in service")));
     };
-    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_STAMPS)?;
     let command =
         crate::disks::class::set(found.disk, class).map_err(|error| bad_request(error.to_string()))?;
     api.propose_no_content(command).await

@@ -15,15 +15,13 @@ use unibody_dataplane::geometry::Geometry;
 use unibody_state::planner::evacuate::early;
 use unibody_state::planner::forecast;
 use unibody_state::{
-    Command, Disk, Drill, DrillCommand, DrillStep, FORMAT_WITH_DRILLS, MIRROR_MAX, Refused, State as Control,
-    Volume, planner,
+    Command, Disk, Drill, DrillCommand, DrillStep, MIRROR_MAX, Refused, State as Control, Volume, planner,
 };
 use utoipa::IntoParams;
 
 use super::extract::{JsonBody, Path, Query};
 use super::{Api, Done, Reply};
 use crate::cluster::DiskReport;
-use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::room;
 use crate::cluster::handle::volumes::status_at;
 use crate::failure::{Failure, bad_request, conflict, name_of};
@@ -58,7 +56,6 @@ pub(super) async fn begin_drill(
 ) -> Done {
     let (view, _) = api.view().await;
     let state = &*view.state;
-    check_format(state, FORMAT_WITH_DRILLS)?;
     if !(1..=BYTES_MAX).contains(&new.size) || !(2..=MIRROR_MAX).contains(&new.mirror) {
         let most = BYTES_MAX >> 30;
         return Err(bad_request(format!(
@@ -128,22 +125,16 @@ pub(super) async fn renew_drill(
             hash_pass: step.hash_pass,
         }),
     };
-    propose(&api, DrillCommand::Renew { name, step }).await
+    api.propose_no_content(Command::Drill(DrillCommand::Renew { name, step }))
+        .await
 }
 
 /// Ends a drill. Its faults end, and its volume and its VM are deleted.
 #[utoipa::path(delete, path = "/v1/drills/{name}", params(("name" = String, Path)), responses((status = 204)))]
 pub(super) async fn end_drill(State(api): State<Api>, Path(name): Path<String>) -> Done {
     let why = "it was ended on request".into();
-    propose(&api, DrillCommand::End { name, why }).await
-}
-
-/// Proposes a command for a drill, unless nodes of an older version would find it in their log.
-async fn propose(api: &Api, command: DrillCommand) -> Done {
-    if api.cluster.view().state.format < FORMAT_WITH_DRILLS {
-        return Err(conflict("there is no drill"));
-    }
-    api.propose_no_content(Command::Drill(command)).await
+    api.propose_no_content(Command::Drill(DrillCommand::End { name, why }))
+        .await
 }
 
 /// The state of a drill and of its volumes, as this node knows it.

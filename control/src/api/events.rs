@@ -15,12 +15,11 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use unibody_client::api::EventRecord;
 use unibody_client::local_request::LocalRequest;
-use unibody_state::{EVENT_BYTES_MAX, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS};
+use unibody_state::EVENT_BYTES_MAX;
 
 use super::roles::UPLOADS;
 use super::{Api, Reply};
 use crate::access::{Credential, Identity, digest, is_digest};
-use crate::cluster::handle::propose::check_format;
 use crate::failure::{Effects, Failure, bad_request};
 use crate::stream::{NODE_PROOF, PASSED_ON};
 
@@ -77,7 +76,6 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Reply<Vec<EventR
             }
         }
     }
-    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_NETWORKS)?;
     let mut views = api.cluster.views();
     let has_new = views.wait_for(|view| view.state.last_event() > after);
     // Without a new event, the answer is empty.
@@ -166,19 +164,14 @@ fn shortened(what: &str) -> &str {
     &what[..what.floor_char_boundary(EVENT_BYTES_MAX / 2)]
 }
 
-/// Whether a node has forwarded a request. The node that the user has asked records it. Older nodes send no proof.
+/// Whether a node has forwarded a request. The node that the user has asked records it.
 fn is_forwarded(api: &Api, request: &Request) -> bool {
     let proof = request
         .headers()
         .get(NODE_PROOF)
         .and_then(|proof| proof.to_str().ok());
-    let may_be_older = || {
-        api.cluster.view().state.format < FORMAT_WITH_USERS
-            && (request.method().is_safe() || request.uri().path().ends_with("/command"))
-    };
     request.headers().contains_key(PASSED_ON)
-        && (proof.is_some_and(|proof| is_digest(proof, &digest(&api.credentials.get().node_proof)))
-            || may_be_older())
+        && proof.is_some_and(|proof| is_digest(proof, &digest(&api.credentials.get().node_proof)))
 }
 
 /// Counts a request as unrecorded. A user waits until its event has room, so that no flood can hide one.

@@ -1,8 +1,7 @@
 //! The names and descriptions of the metrics.
 //!
 //! Every metric has a name that follows the conventions of Prometheus: counters end in `_total`, times are in seconds
-//! and sizes in bytes. The first release used other names, which remain as permanent aliases because dashboards and
-//! alerts use them.
+//! and sizes in bytes. The code has shorter names and other units for its counters, which `status --json` shows too.
 
 use std::borrow::Cow;
 
@@ -20,7 +19,7 @@ pub(super) enum Kind {
     Histogram,
 }
 
-/// All metrics: the name of the first release, which the code still uses for its counters, the kind and the
+/// All metrics: the name that the code uses for its counter, the kind and the
 /// description. Sorted by name. The prefix `unibody_` is left out.
 #[rustfmt::skip]
 pub(super) const METRICS: &[(&str, Kind, &str)] = &[
@@ -167,8 +166,8 @@ pub(super) const METRICS: &[(&str, Kind, &str)] = &[
     ("volume_writes", Counter, "Completed writes, discards and requests to write zeros."),
 ];
 
-/// Metrics whose standard name is not just the released name with `_total`: the released name, the standard name, and
-/// the unit in which the code counts.
+/// Metrics whose standard name is not just the code's name with `_total`: the code's name, the standard name, and the unit in
+/// which the code counts.
 #[rustfmt::skip]
 const RENAMED: &[(&str, &str, Unit)] = &[
     ("disk_device_busy_us", "disk_device_busy_seconds_total", Unit::Microseconds),
@@ -194,35 +193,6 @@ const RENAMED: &[(&str, &str, Unit)] = &[
     ("volume_bytes_written", "volume_written_bytes_total", Unit::Standard),
 ];
 
-/// Counters that were added after the first release. They are served under their standard names only.
-pub(super) const WITHOUT_ALIAS: &[&str] = &[
-    "disk_device_operations",
-    "link_asked_us",
-    "link_bad_frames",
-    "link_connections",
-    "link_credit_waits",
-    "link_late_answers",
-    "link_mismatches",
-    "link_received_bytes",
-    "link_refused",
-    "link_requests",
-    "link_resent",
-    "link_sent_bytes",
-    "link_served_us",
-    "reactor_busy_us",
-    "request_wait_us",
-    "vm_cpu_us",
-    "volume_bytes_read",
-    "volume_bytes_written",
-    "volume_discards_ignored",
-    "volume_flush_us",
-    "volume_flushes",
-    "volume_read_us",
-    "volume_reads",
-    "volume_write_us",
-    "volume_writes",
-];
-
 /// The unit in which the code counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
@@ -236,31 +206,20 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// Converts a value to seconds or bytes, as text.
-    pub(super) fn convert(self, value: u64) -> String {
+    /// Converts a value to seconds or bytes.
+    pub(super) fn convert(self, value: u64) -> f64 {
         match self {
-            Unit::Standard => value.to_string(),
-            Unit::Microseconds => format!("{}.{:06}", value / 1_000_000, value % 1_000_000),
-            Unit::Blocks => (u128::from(value) * BLOCK as u128).to_string(),
-            Unit::Regions => (u128::from(value) * REGION as u128).to_string(),
-        }
-    }
-
-    /// Names the unit in the description of an alias.
-    pub(super) fn suffix(self) -> &'static str {
-        match self {
-            Unit::Standard => "",
-            Unit::Microseconds => ", in microseconds",
-            Unit::Blocks => ", in blocks of 4 KiB",
-            Unit::Regions => ", in regions of 1 MiB",
+            Unit::Standard => value as f64,
+            Unit::Microseconds => value as f64 / 1e6,
+            Unit::Blocks => value as f64 * BLOCK as f64,
+            Unit::Regions => value as f64 * REGION as f64,
         }
     }
 }
 
-/// The standard name of a metric, and the unit in which the code counts it. If the standard name equals the released
-/// one, the metric has no alias.
+/// The standard name of a metric, and the unit in which the code counts it.
 pub(super) fn standard(name: &str, kind: Kind) -> (Cow<'_, str>, Unit) {
-    if let Some((_, standard, unit)) = RENAMED.iter().find(|(released, ..)| *released == name) {
+    if let Some((_, standard, unit)) = RENAMED.iter().find(|(own, ..)| *own == name) {
         return (Cow::Borrowed(standard), *unit);
     }
     match kind {

@@ -1,19 +1,23 @@
 //! Serves the counters of this node in Prometheus's text format.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::fmt;
 
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use unibody_client::counters::Counters;
 use unibody_client::status::NodeStatus;
 use unibody_client::usage::{VmUsage, traffic_counters};
-use unibody_client::waits::NodeWaits;
+use unibody_client::waits::{Latencies, NodeWaits};
 use unibody_state::Backups;
 
 use super::Api;
-use super::metric_names::{Kind, METRICS, Unit, WITHOUT_ALIAS, standard};
+use super::metric_names::{Kind, METRICS, Unit, standard};
 use crate::clock::now;
 use crate::cluster::handle::{room, usage, waits};
 use crate::failure::{Failure, busy, unavailable};
@@ -37,30 +41,30 @@ pub(super) async fn metrics(State(api): State<Api>) -> Result<Response, Failure>
     })
     .await;
     let text = text.map_err(|error| unavailable(error.to_string()))?;
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
+    let kind = [(header::CONTENT_TYPE, prometheus_text::CONTENT_TYPE)];
     Ok((kind, text).into_response())
 }
 
 /// Collects the samples by metric, because the format requires all samples of a metric to follow each other.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Samples {
-    /// The labels of each object, in the form in which they are served.
-    labels: Vec<String>,
+    /// The labels of each object.
+    labels: Vec<Vec<(&'static str, String)>>,
+    /// The times of requests, by their kind.
+    latencies: BTreeMap<String, Latencies>,
     /// The values of each metric. Each value has the index of its labels in `labels`.
     values: BTreeMap<String, Vec<(usize, u64)>>,
 }
 
 impl Samples {
     /// Starts the samples of one object. `kind` is the prefix of its metric names.
-    fn begin<'a>(&'a mut self, kind: &'a str, labels: &[(&str, &str)]) -> Subject<'a> {
-        let labels: Vec<_> = labels
-            .iter()
-            .map(|(name, value)| format!("{name}=\"{}\"", escape(value)))
-            .collect();
-        self.labels.push(match labels.is_empty() {
-            true => String::new(),
-            false => format!("{{{}}}", labels.join(",")),
-        });
+    fn begin<'a>(&'a mut self, kind: &'a str, labels: &[(&'static str, &str)]) -> Subject<'a> {
+        self.labels.push(
+            labels
+                .iter()
+                .map(|&(name, value)| (name, value.to_owned()))
+                .collect(),
+        );
         Subject { samples: self, kind }
     }
 }
@@ -86,13 +90,6 @@ impl Subject<'_> {
             self.add(name, value);
         }
     }
-}
-
-/// Escapes the value of a label.
-fn escape(text: &str) -> String {
-    text.replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('\n', "\\n")
 }
 
 pub(super) fn text(
@@ -188,31 +185,8 @@ pub(super) fn requests(waits: &NodeWaits) -> String {
     for (cause, us) in waits.all.causes.iter().chain(disks) {
         samples.begin("request", &[("cause", cause)]).add("wait_us", us);
     }
-    let name = "request_duration_seconds";
-    let help = METRICS
-        .iter()
-        .find(|known| known.0 == name)
-        .map_or("", |known| known.2);
-    let mut text = samples.write() + &header(name, "histogram", help);
-    for (kind, latencies) in &waits.latencies {
-        let mut count = 0;
-        for (bits, more) in latencies.buckets.iter().enumerate() {
-            count += more;
-            let bound = match bits + 1 == latencies.buckets.len() {
-                true => "+Inf".into(),
-                false => Unit::Microseconds.convert(1 << bits),
-            };
-            text += &format!("unibody_{name}_bucket{{kind=\"{kind}\",le=\"{bound}\"}} {count}\n");
-        }
-        let sum = Unit::Microseconds.convert(latencies.sum_us);
-        text += &format!("unibody_{name}_sum{{kind=\"{kind}\"}} {sum}\n");
-        text += &format!("unibody_{name}_count{{kind=\"{kind}\"}} {count}\n");
-    }
-    text
-}
-
-fn header(name: &str, kind: &str, help: &str) -> String {
-    format!("# HELP unibody_{name} {help}\n# TYPE unibody_{name} {kind}\n")
+    samples.latencies.clone_from(&waits.latencies);
+    samples.write()
 }
 
 /// The metrics of the cluster's schedules of backups. All nodes serve the same.
@@ -236,50 +210,61 @@ fn backups(backups: &Backups, now: u64) -> String {
 }
 
 impl Samples {
-    fn write(&self) -> String {
-        let mut text = String::new();
-        for (released_name, values) in &self.values {
-            // A test finds metrics without a description. If one is missed, it is still served.
-            let known = METRICS.binary_search_by_key(&released_name.as_str(), |known| known.0);
-            let Ok((_, kind, help)) = known.map(|at| METRICS[at]) else {
-                self.write_metric(
-                    &mut text,
-                    released_name,
-                    "untyped",
-                    "No description.",
-                    values,
-                    Unit::Standard,
-                );
-                continue;
-            };
-            let type_name = match kind {
-                Kind::Counter => "counter",
-                Kind::Gauge => "gauge",
-                Kind::Histogram => "histogram",
-            };
-            let (name, unit) = standard(released_name, kind);
-            self.write_metric(&mut text, &name, type_name, help, values, unit);
-            if name != *released_name && !WITHOUT_ALIAS.contains(&released_name.as_str()) {
-                let help = format!("Alias of unibody_{name}{}.", unit.suffix());
-                self.write_metric(&mut text, released_name, type_name, &help, values, Unit::Standard);
-            }
-        }
+    fn write(self) -> String {
+        let (mut registry, mut text) = (Registry::with_prefix("unibody"), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry).expect("a string can always grow");
         text
     }
+}
 
-    fn write_metric(
-        &self,
-        text: &mut String,
-        name: &str,
-        kind: &str,
-        help: &str,
-        values: &[(usize, u64)],
-        unit: Unit,
-    ) {
-        text.push_str(&header(name, kind, help));
-        for (labels, value) in values {
-            let (labels, value) = (&self.labels[*labels], unit.convert(*value));
-            writeln!(text, "unibody_{name}{labels} {value}").expect("a string can always grow");
+/// The kind and the description of a metric. A test finds metrics without them. If one is missed, it is still served.
+fn describe(name: &str) -> (Kind, &'static str) {
+    let known = METRICS.binary_search_by_key(&name, |known| known.0);
+    known.map_or((Kind::Gauge, "No description."), |at| {
+        (METRICS[at].1, METRICS[at].2)
+    })
+}
+
+impl Collector for Samples {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for (own_name, values) in &self.values {
+            let (kind, help) = describe(own_name);
+            let (name, unit) = standard(own_name, kind);
+            let (name, metric_type) = match name.strip_suffix("_total") {
+                Some(stem) => (stem, MetricType::Counter),
+                None => (&*name, MetricType::Gauge),
+            };
+            let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
+            for &(labels, value) in values {
+                let mut sample = metric.encode_family(&self.labels[labels])?;
+                // The name is written already, so a counter's value looks like a gauge's. Whole numbers stay exact.
+                match unit {
+                    Unit::Standard => sample.encode_gauge(&value)?,
+                    _ => sample.encode_gauge(&unit.convert(value))?,
+                }
+            }
         }
+        if !self.latencies.is_empty() {
+            let name = "request_duration_seconds";
+            let mut metric =
+                encoder.encode_descriptor(name, describe(name).1, None, MetricType::Histogram)?;
+            for (kind, latencies) in &self.latencies {
+                encode_histogram(metric.encode_family(&[("kind", &**kind)])?, latencies)?;
+            }
+        }
+        Ok(())
     }
+}
+
+/// The bounds are powers of two in microseconds. The last bucket has none.
+fn encode_histogram(mut histogram: MetricEncoder<'_>, latencies: &Latencies) -> fmt::Result {
+    let bounds =
+        (0..latencies.buckets.len().saturating_sub(1)).map(|bits| Unit::Microseconds.convert(1 << bits));
+    let buckets = Vec::from_iter(bounds.zip(latencies.buckets.iter().copied()));
+    let (sum, count) = (
+        Unit::Microseconds.convert(latencies.sum_us),
+        latencies.buckets.iter().sum(),
+    );
+    histogram.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }

@@ -12,13 +12,11 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{MoveStatus, NewMove};
 use unibody_client::status::NodeStatus;
 use unibody_state::{
-    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS,
-    State as Control,
+    Command, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS, State as Control,
 };
 
 use super::extract::{JsonBody, Path};
 use super::{Api, Done, Reply, web};
-use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::{placement, status};
 use crate::cluster::leader::fit::{Question, VmPlacer};
 use crate::failure::{Failure, conflict, find_optional, name_of};
@@ -71,10 +69,9 @@ pub(super) async fn move_vm(
     Path(name): Path<String>,
     JsonBody(new): JsonBody<NewMove>,
 ) -> Reply<MoveStatus> {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let state = &*view.state;
     let vm = state.vm(&name)?;
-    check_format(state, FORMAT_WITH_MIGRATION)?;
     if vm.node.is_none() {
         return Err(conflict(format!(
             "VM {name} does not run: `unibody vm start {name} --on NODE` starts it on a node"

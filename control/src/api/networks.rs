@@ -7,9 +7,8 @@ use axum::extract::State;
 use unibody_client::api::{NetworkEdit, NetworkSummary, NewNetwork};
 use unibody_client::local_request::LocalRequest;
 use unibody_state::{
-    AccessCommand, Command, FORMAT_WITH_FILTERS, FORMAT_WITH_KEYS, FORMAT_WITH_NETWORKS,
-    FORMAT_WITH_SAFE_DEFAULTS, NAT_MTU, NetworkKind, NetworkRights, NodeId, State as Control, Subnet,
-    TUNNEL_PORT,
+    AccessCommand, Command, FORMAT_WITH_SAFE_DEFAULTS, NAT_MTU, NetworkKind, NetworkRights, NodeId,
+    State as Control, Subnet, TUNNEL_PORT,
 };
 
 use super::extract::{JsonBody, Path};
@@ -23,7 +22,7 @@ use crate::random::random;
 /// All networks, with their VMs and the nodes that cannot provide them.
 #[utoipa::path(get, path = "/v1/networks", responses((status = 200, body = Vec<NetworkSummary>)))]
 pub(super) async fn list_networks(State(api): State<Api>) -> Json<Vec<NetworkSummary>> {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     Json(summaries(&view.state, &api.disk_reports(&view.state).await))
 }
 
@@ -71,9 +70,8 @@ fn kind_of(state: &Control, reported: &Reported, new: NewNetwork) -> Result<Netw
 /// Creates a network. Each node that answers first checks that its interface can be bridged.
 #[utoipa::path(post, path = "/v1/networks", request_body = NewNetwork, responses((status = 204)))]
 pub(super) async fn create_network(State(api): State<Api>, JsonBody(new): JsonBody<NewNetwork>) -> Done {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let (state, name) = (&view.state, new.name.clone());
-    check_format(state, FORMAT_WITH_NETWORKS)?;
     let reported = api.disk_reports(state).await;
     let create = Command::CreateNetwork {
         name: name.clone(),
@@ -126,20 +124,6 @@ pub(super) async fn edit_network(
                 "`strict` must be changed separately: leave the other settings out",
             ));
         }
-        let (view, _) = api.upgraded_view().await;
-        let is_bridged = view
-            .state
-            .networks
-            .get(&name)
-            .is_some_and(|network| network.subnet().is_none());
-        check_format(
-            &view.state,
-            if is_bridged {
-                FORMAT_WITH_FILTERS
-            } else {
-                FORMAT_WITH_KEYS
-            },
-        )?;
         return api.propose_no_content(Command::SetStrict { name, on }).await;
     }
     if exceptions.is_empty() {
@@ -152,8 +136,7 @@ pub(super) async fn edit_network(
             "a network has either interfaces, or a subnet and an MTU: leave one of them out",
         ));
     }
-    let (view, _) = api.upgraded_view().await;
-    check_format(&view.state, FORMAT_WITH_NETWORKS)?;
+    let (view, _) = api.view().await;
     let interfaces = by_node(&view.state, exceptions)?;
     let mut reported = api.disk_reports(&view.state).await;
     reported.retain(|node, _| interfaces.contains_key(node));
@@ -171,7 +154,7 @@ pub(super) async fn set_network_rights(
     Path(name): Path<String>,
     JsonBody(rights): JsonBody<NetworkRights>,
 ) -> Done {
-    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_SAFE_DEFAULTS)?;
+    check_format(&api.view().await.0.state, FORMAT_WITH_SAFE_DEFAULTS)?;
     api.propose_no_content(Command::Access(AccessCommand::Network(name, rights)))
         .await
 }

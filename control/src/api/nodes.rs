@@ -14,9 +14,7 @@ use unibody_client::socket::Answer;
 use unibody_client::status::NodeStatus;
 use unibody_client::vm_control::VmAct;
 use unibody_dataplane::disk::spec::{DiskSpec, SpecError};
-use unibody_state::{
-    BATCH_MAX, Command, FORMAT_WITH_MIGRATION, MigrationCommand, Node, NodeId, Role, State as Control,
-};
+use unibody_state::{BATCH_MAX, Command, MigrationCommand, Node, NodeId, Role, State as Control};
 
 use super::admit::require;
 use super::extract::{JsonBody, Path};
@@ -24,7 +22,6 @@ use super::{Api, Done, Reply, disks, web};
 use crate::access::Identity;
 use crate::cluster::handle::ask::ACTION_TIMEOUT;
 use crate::cluster::handle::needed::why_needed;
-use crate::cluster::handle::propose::check_format;
 use crate::disks::file_path;
 use crate::failure::{Failure, busy, conflict, find_node, name_of, unavailable, unconfirmed};
 use crate::stream::PASSED_ON;
@@ -42,7 +39,6 @@ async fn vacate(api: &Api, node: NodeId, on: bool, live_only: bool, command: Com
             .get(&node)
             .is_some_and(|node| node.live_only != live_only)
     {
-        check_format(&view.state, FORMAT_WITH_MIGRATION)?;
         api.propose(Command::Migration(MigrationCommand::LiveOnly {
             node,
             on: live_only,

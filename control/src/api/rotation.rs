@@ -7,13 +7,10 @@ use axum::Json;
 use axum::extract::State;
 use unibody_client::access::{Rotated, Rotation};
 use unibody_client::api::{ErrorCode, Problem};
-use unibody_state::{
-    Command, FORMAT_WITH_KEYS, KeyCommand, SCHEDULED_BACKUP, STANDBY_ROUND, State as Control,
-};
+use unibody_state::{Command, KeyCommand, SCHEDULED_BACKUP, STANDBY_ROUND, State as Control};
 
 use super::extract::JsonBody;
 use super::{Api, Reply};
-use crate::cluster::handle::propose::check_format;
 use crate::failure::{conflict, find_node, unavailable};
 use crate::state_store::View;
 
@@ -35,7 +32,6 @@ pub(super) async fn rotate(
     State(api): State<Api>,
     JsonBody(Rotation { force, lock_out }): JsonBody<Rotation>,
 ) -> Reply<Rotated> {
-    check_format(&api.upgraded_view().await.0.state, FORMAT_WITH_KEYS)?;
     let (cluster, mut views) = (Arc::clone(&api.cluster), api.cluster.views());
     let settled = views
         .wait_for(|view| reaches_only_nodes(view) && view.state.keys.nodes.len() == view.state.nodes.len());

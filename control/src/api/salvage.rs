@@ -8,7 +8,7 @@ use super::{Api, Reply};
 use crate::cluster::handle::outage::outage;
 
 async fn perform(api: Api, name: String, request: Option<SalvageRequest>) -> Reply<SalvagePlan> {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let outage = outage(&view.state, &api.disk_reports(&view.state).await);
     api.perform(move |any_node| {
         crate::volumes::salvage::perform(any_node, &view.state, &outage, &name, request.as_ref())

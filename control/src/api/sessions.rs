@@ -14,9 +14,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use tokio::sync::Semaphore;
 use unibody_client::access::{Acceptance, Login, NewPassword, NewTotp, Session, UserSummary};
-use unibody_state::{
-    AccessCommand, Command, FORMAT_WITH_USERS, NAME_BYTES_MAX, Proof, Secret, User, UserChange,
-};
+use unibody_state::{AccessCommand, Command, NAME_BYTES_MAX, Proof, Secret, User, UserChange};
 
 use super::admit::bearer;
 use super::extract::JsonBody;
@@ -24,7 +22,6 @@ use super::{Api, Done, Reply};
 use crate::access::throttle::Throttle;
 use crate::access::{Credential, Identity, SESSION_SECONDS, is_digest, passwords};
 use crate::clock::now;
-use crate::cluster::handle::propose::check_format;
 use crate::failure::{Failure, bad_request, conflict, unavailable};
 
 /// The hashes of passwords that the process computes at a time.
@@ -154,7 +151,6 @@ pub(super) async fn log_in(
     headers: HeaderMap,
     JsonBody(Login { name, password, code }): JsonBody<Login>,
 ) -> Reply<Session> {
-    check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
     let (logins, from) = (&api.clients.logins, peer.ip());
     logins.begin(&name, from)?;
     let user = user(&api, &name);
@@ -217,7 +213,6 @@ pub(super) async fn accept_invitation(
     headers: HeaderMap,
     JsonBody(Acceptance { invitation, password }): JsonBody<Acceptance>,
 ) -> Reply<Session> {
-    check_format(&api.cluster.view().state, FORMAT_WITH_USERS)?;
     let (name, _) = invitation.0.rsplit_once('.').unwrap_or_default();
     // The code cannot be guessed, so a user who has mistyped an old password need not wait.
     let is_invited = |user: &User| matches!(&user.proof, Proof::Invitation { hash, until } if now() < *until && is_digest(&invitation.0, hash));

@@ -35,7 +35,7 @@ pub(super) async fn default_code(State(api): State<Api>) -> Json<DefaultCode> {
 #[utoipa::path(put, path = "/v1/settings/code", request_body = DefaultCode,
     responses((status = 204)))]
 pub(super) async fn set_default_code(State(api): State<Api>, JsonBody(new): JsonBody<DefaultCode>) -> Done {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     api.propose_no_content(crate::volumes::layout::set_default(&view.state, new.code)?)
         .await
 }
@@ -43,7 +43,7 @@ pub(super) async fn set_default_code(State(api): State<Api>, JsonBody(new): Json
 /// The settings for volumes and snapshots, and the copies that a new volume gets by them.
 #[utoipa::path(get, path = "/v1/settings/storage", responses((status = 200, body = Storage)))]
 pub(super) async fn storage(State(api): State<Api>) -> Json<Storage> {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     Json(Storage {
         settings: view.state.storage,
         new_copies: crate::volumes::layout::default_copies(&view.state, None),
@@ -53,7 +53,7 @@ pub(super) async fn storage(State(api): State<Api>) -> Json<Storage> {
 /// Replaces the settings for volumes and snapshots. Existing volumes keep their copies.
 #[utoipa::path(put, path = "/v1/settings/storage", request_body = StorageSettings, responses((status = 204)))]
 pub(super) async fn set_storage(State(api): State<Api>, JsonBody(new): JsonBody<StorageSettings>) -> Done {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     api.propose_no_content(crate::volumes::layout::set_storage(&view.state, new)?)
         .await
 }

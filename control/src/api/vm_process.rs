@@ -14,15 +14,12 @@ use unibody_client::local_request::LocalRequest;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotRequest};
 use unibody_client::vm_control::{VmAct, VmChange, VmVolume};
 use unibody_client::vms::{Inserted, Insertion};
-use unibody_state::{
-    Command, DefinitionDigest, FORMAT_WITH_GUESTS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS, Refused,
-    Role, VmCommand, VmSpec,
-};
+use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_SAFE_DEFAULTS, Refused, Role, VmCommand, VmSpec};
 use unibody_vmm_adapter::VmmError;
 
 use super::extract::{JsonBody, OptionalBody, Path};
 use super::vms::{
-    check_names, check_protection, check_rights, check_seconds, check_vmm, extend_schedule, stop,
+     check_protection, check_rights, check_seconds, check_vmm, extend_schedule, stop,
 };
 use super::{Api, Done, Reply};
 use crate::access::Identity;
@@ -152,7 +149,6 @@ async fn amend(api: &Api, name: &str, change: &VmChange) -> Result<(VmSpec, Defi
         let (view, _) = api.view().await;
         let before = &view.state.vm(name)?.spec;
         let (needs, definition) = api.host.amend(&before.definition, change).map_err(bad_request)?;
-        check_names(&view.state, &needs)?;
         let digest = DefinitionDigest::of(&definition);
         let command = Command::DescribeVm {
             name: name.to_owned(),
@@ -299,11 +295,7 @@ pub(super) async fn swap_vm(
         let vmms = api.ask(&view.state, node, LocalRequest::Vmms).await;
         let vmms = vmms.map_err(conflict)?;
         let broken = listed_vmm(&vmms, &to).and_then(Result::err);
-        // A node of an earlier version refuses this question.
-        let (vmm, definition) = (
-            to.clone(),
-            (view.state.format >= FORMAT_WITH_VMMS).then_some(definition),
-        );
+        let (vmm, definition) = (to.clone(), Some(definition));
         let check = request(&name, VmAct::CheckVmm { vmm, definition });
         let unfit = api.ask(&view.state, node, check).await.unwrap_or_default();
         if let Some(why) = broken.or(unfit.as_str()) {
@@ -407,8 +399,7 @@ pub(super) async fn insert_image(
     Path(name): Path<String>,
     JsonBody(Insertion { image, add }): JsonBody<Insertion>,
 ) -> Reply<Inserted> {
-    let (view, _) = api.upgraded_view().await;
-    check_format(&view.state, FORMAT_WITH_GUESTS)?;
+    let (view, _) = api.view().await;
     let volume = format!("{image:.54}.cd-{:06x}", crate::raft::random() as u32 >> 8);
     let (change, definition) = (
         VmChange::Insert(volume.clone(), add),

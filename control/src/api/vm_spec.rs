@@ -13,7 +13,7 @@ use unibody_vmm_adapter::{Feature, VmSpec};
 
 use super::extract::{JsonAsSent, JsonBody, Making, Path};
 use super::vm_process::eject;
-use super::vms::{check_names, check_protection, check_rights, define, extend_schedule, replaces};
+use super::vms::{ check_protection, check_rights, define, extend_schedule, replaces};
 use super::volumes::create_volume;
 use super::{Api, Done};
 use crate::access::{Credential, Identity};
@@ -161,9 +161,8 @@ pub(super) async fn define_vm(
             needs.name
         )));
     }
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let state = &*view.state;
-    check_names(state, &needs)?;
     check_rights(&api, state, &who, &needs, &definition)?;
     // A failover brings the definition that the other site has given the VM.
     if !matches!(&who.credential, Credential::Task(attempt) if state.running_task(attempt).is_some_and(|task| task.standby() == Some(&name)))

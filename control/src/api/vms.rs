@@ -10,9 +10,9 @@ use unibody_client::vm_control::{NicLink, SECONDS_MAX, VmAct, VmChange, VmNeeds}
 use unibody_client::vm_limit::{VmLimitChange, VmLimits};
 use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{
-    Applied, Command, DefineVm, DefinitionDigest, EventKind, FORMAT_WITH_FILTERS, FORMAT_WITH_LONG_NAMES,
-    FORMAT_WITH_NETWORKS, Keep, Link, Named, NicSpec, Publish, Refused, Replaces, Retained, Role, Schedule,
-    SnapshotCommand, State as Control, Vm, VmCommand, VmLimit, VmOptions, VmSpec,
+    Applied, Command, DefineVm, DefinitionDigest, EventKind, Keep, Link, Named, NicSpec, Publish, Refused,
+    Replaces, Retained, Role, Schedule, SnapshotCommand, State as Control, Vm, VmCommand, VmLimit, VmOptions,
+    
 };
 use unibody_vmm_adapter::{Feature, VmmError};
 
@@ -22,9 +22,6 @@ use crate::access::{Credential, Identity};
 use crate::cluster::handle::propose::check_format;
 use crate::failure::{Failure, bad_request, conflict, explain, find_optional, forbidden, name_of};
 
-/// Longest name in a VM's definition that every released version accepts, bytes.
-const SHORT_NAME_BYTES: usize = 48;
-
 /// Refuses a timeout for a guest that is too long.
 pub(super) fn check_seconds(seconds: u64) -> Result<u64, Failure> {
     match seconds <= SECONDS_MAX {
@@ -32,19 +29,6 @@ pub(super) fn check_seconds(seconds: u64) -> Result<u64, Failure> {
         false => Err(bad_request(format!(
             "{seconds} s is too long to wait for a guest: use {SECONDS_MAX} at most"
         ))),
-    }
-}
-
-/// Refuses long names while some node runs an older version. The VM could be placed on that node, which would not start
-/// the VM.
-pub(super) fn check_names(state: &Control, needs: &VmNeeds) -> Result<(), Failure> {
-    let mut names = needs.volumes.iter().chain([&needs.name]);
-    match names.find(|name| name.len() > SHORT_NAME_BYTES) {
-        Some(name) if state.format < FORMAT_WITH_LONG_NAMES => Err(conflict(format!(
-            "{name} has more than {SHORT_NAME_BYTES} bytes, and some nodes run an older version of the program, which does not accept such a \
-             name in a VM's definition: upgrade them first"
-        ))),
-        _ => Ok(()),
     }
 }
 
@@ -290,51 +274,24 @@ pub(super) async fn extend_schedule(
     Ok(())
 }
 
-/// Proposes a definition, by the command that the format of the state has for it.
+/// Proposes a definition.
 pub(super) async fn define(
     api: &Api,
     state: &Control,
     (needs, definition): (VmNeeds, String),
     replaces: Replaces,
 ) -> Done {
-    let name = needs.name.clone();
     check_format(state, needs.format)?;
-    if state.format >= FORMAT_WITH_NETWORKS {
-        let define = DefineVm {
-            name,
-            replaces,
-            definition,
-            options: options(&needs)?,
-            memory: needs.memory,
-            volumes: needs.volumes,
-            random: crate::raft::random(),
-        };
-        return api.propose_no_content(Command::DefineVm(define)).await;
-    }
-    let (memory, volumes) = (needs.memory, needs.volumes);
-    let command = match state.vms.contains_key(&name) && replaces != Replaces::Nothing {
-        true => Command::DescribeVm {
-            name,
-            of: match replaces {
-                Replaces::Only(digest) => Some(digest),
-                _ => None,
-            },
-            definition,
-            memory,
-            volumes,
-        },
-        false => Command::CreateVm {
-            name,
-            vm: VmSpec {
-                definition,
-                memory,
-                volumes,
-                run: false,
-            },
-            epoch: crate::raft::random() as u32,
-        },
+    let define = DefineVm {
+        options: options(&needs)?,
+        name: needs.name,
+        replaces,
+        definition,
+        memory: needs.memory,
+        volumes: needs.volumes,
+        random: crate::raft::random(),
     };
-    api.propose_no_content(command).await
+    api.propose_no_content(Command::DefineVm(define)).await
 }
 
 /// Starts a VM on the named node, or on one on which it fits. If it fits on none, it waits, and its status says for
@@ -449,8 +406,7 @@ pub(super) async fn limit_vm(
     Path(name): Path<String>,
     JsonBody(change): JsonBody<VmLimitChange>,
 ) -> Reply<VmLimits> {
-    let (view, _) = api.upgraded_view().await;
-    check_format(&view.state, FORMAT_WITH_FILTERS)?;
+    let (view, _) = api.view().await;
     let before = view.state.vm(&name)?.limit;
     let limit = VmLimit {
         cpu_percent: change.cpu_percent.unwrap_or(before.cpu_percent),
@@ -467,7 +423,7 @@ pub(super) async fn rename_vm(
     Path(name): Path<String>,
     JsonBody(Renaming { to }): JsonBody<Renaming>,
 ) -> Done {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let before = &view.state.vm(&name)?.spec.definition;
     let (_, definition) = api
         .host

@@ -9,8 +9,7 @@ use unibody_client::vms::Renaming;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::{
-    Applied, Command, DefinitionDigest, FORMAT_WITH_VOLUME_RENAMING, Named, Refused, RenameVolume,
-    VOLUME_BYTES_MAX, Volume, planner,
+    Applied, Command, DefinitionDigest, Named, Refused, RenameVolume, VOLUME_BYTES_MAX, Volume, planner,
 };
 
 use super::extract::{JsonBody, Making, Path, Query};
@@ -30,7 +29,7 @@ pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<N
         let (view, _) = if new.layout.is_empty() {
             api.view().await
         } else {
-            api.upgraded_view().await
+            api.view().await
         };
         let state = &*view.state;
         let near = find_optional(state, new.near.as_deref())?;
@@ -53,11 +52,7 @@ pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<N
             chunks,
         };
         match api
-            .propose_raw(
-                layout
-                    .with_home(create, planner::homes::of_new(state, near))
-                    .unfinished_if(new.unfinished),
-            )
+            .propose_raw(layout.with_home(create, near).unfinished_if(new.unfinished))
             .await?
         {
             Err(Refused::Placement { .. }) if attempt < PLAN_ATTEMPTS_MAX => continue,
@@ -149,9 +144,8 @@ pub(super) async fn rename_volume(
     Path(name): Path<String>,
     JsonBody(Renaming { to }): JsonBody<Renaming>,
 ) -> Done {
-    let (view, _) = api.upgraded_view().await;
+    let (view, _) = api.view().await;
     let state = &view.state;
-    check_format(state, FORMAT_WITH_VOLUME_RENAMING)?;
     state.check_rename(&name, &to)?;
     let mut vm = None;
     if let Some(user) = state.vm_using(&name) {

@@ -11,12 +11,9 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskUp, Plane};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_dataplane::store::Position;
-use unibody_state::{
-    Command, Disk, DiskRecord, FORMAT_WITH_LAYOUTS, LayoutCommand, OlderDisk, Refused, State,
-};
+use unibody_state::{Command, Disk, DiskRecord, LayoutCommand, OlderDisk, Refused, State};
 
 use super::growth::Growth;
-use super::open::NoLog;
 use super::write_cache::WriteCache;
 use super::{DiskContents, OlderCopy};
 use crate::health::Monitor;
@@ -83,7 +80,7 @@ pub(crate) struct NodeDisk {
     pub(crate) position: Position,
     /// The entries of its chunk table when it was opened.
     pub(crate) replicas_max: u64,
-    pub(crate) no_log: Option<NoLog>,
+    pub(crate) lacks_log: bool,
     pub(crate) is_encrypted: bool,
     /// Set while it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
@@ -114,11 +111,11 @@ pub(crate) struct NodeDisk {
 }
 
 impl NodeDisk {
-    /// The command that records its class, unless the state has it or cannot hold it.
+    /// The command that records its class, unless the state has it.
     pub(crate) fn class_to_record(&self, state: &State) -> Option<Command> {
         let (disk, class) = (Disk(self.uuid?), self.class.as_ref()?);
         let is_set = state.disks.get(&disk).is_some_and(|record| record.class_is_set);
-        (state.format >= FORMAT_WITH_LAYOUTS && !is_set && state.class_of(disk) != class).then(|| {
+        (!is_set && state.class_of(disk) != class).then(|| {
             Command::Layout(LayoutCommand::DiskClass {
                 disk,
                 class: class.clone(),
@@ -142,7 +139,7 @@ impl NodeDisk {
             distrust: false,
             position: Position::default(),
             replicas_max: 0,
-            no_log: None,
+            lacks_log: false,
             is_encrypted: false,
             write_cache: None,
             growth: None,

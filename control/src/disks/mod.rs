@@ -39,7 +39,7 @@ pub use format::{format_disk, format_with_progress, space_warning};
 pub(crate) use growth::growth_advice;
 pub use label::identify;
 pub(crate) use open::host_power;
-pub(crate) use open::{NoLog, Opened, open, power};
+pub(crate) use open::{Opened, open, power};
 pub use open::{cache_for_all_records, check_disk};
 pub(crate) use owned::{last_copies, may_use};
 pub(crate) use peek::{Peeked, peek};

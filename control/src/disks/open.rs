@@ -60,15 +60,6 @@ pub fn check_disk(path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Che
     Ok(check(blocks, progress))
 }
 
-/// Why a disk has no log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoLog {
-    /// It was opened before all nodes knew the format.
-    OpenedEarlier,
-    /// It had too little free space.
-    NoRoom,
-}
-
 /// A disk ready for its reactor.
 pub(crate) struct Opened {
     pub(crate) uuid: DiskUuid,
@@ -79,8 +70,8 @@ pub(crate) struct Opened {
     pub(crate) free: u64,
     /// The entries of its chunk table.
     pub(crate) replicas_max: u64,
-    /// Why it has no log. `None` if it has one, or keeps no data.
-    pub(crate) no_log: Option<NoLog>,
+    /// It keeps data, and had too little free space for a log.
+    pub(crate) lacks_log: bool,
     pub(crate) is_encrypted: bool,
     /// Set if it gets no flushes because the kernel says that it has no volatile cache.
     pub(crate) write_cache: Option<WriteCache>,
@@ -114,7 +105,7 @@ impl Opened {
 }
 
 /// Opens a disk: takes its lock and recovers its store. This may take minutes, so call it on a thread of its own.
-/// `known` comes from [`super::positions`]. With `upgrade` the disk may be raised to format 3 and get a log.
+/// `known` comes from [`super::positions`].
 pub(crate) fn open(
     name: &str,
     spec: &DiskSpec,
@@ -122,7 +113,6 @@ pub(crate) fn open(
     faults: bool,
     known: &KnownDisks,
     keying: Keying<'_>,
-    upgrade: bool,
 ) -> Result<Opened, DiskError> {
     let mut disk = OpenDisk::open(&spec.backend)?;
     let info = disk.info().clone();
@@ -139,7 +129,7 @@ pub(crate) fn open(
             free: bytes,
             // A null disk has no chunk table.
             replicas_max: SEALED_MAX as u64,
-            no_log: None,
+            lacks_log: false,
             is_encrypted: false,
             write_cache: None,
             growth: None,
@@ -210,7 +200,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
-        upgrade,
+        upgrade: true,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.
     let full = Store::reserve(blocks) == Err(StoreError::Io(IoError::NoSpace));
@@ -263,11 +253,7 @@ pub(crate) fn open(
         free: store.stats().free_bytes,
         replicas_max: report.replicas_max,
         is_encrypted,
-        no_log: (!report.has_log).then_some(if upgrade {
-            NoLog::NoRoom
-        } else {
-            NoLog::OpenedEarlier
-        }),
+        lacks_log: !report.has_log,
         write_cache: match &spec.backend {
             Backend::Path(path) if info.kind == DiskKind::BlockDevice && info.is_write_through() => {
                 Some(WriteCache::of(path))

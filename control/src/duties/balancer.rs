@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use unibody_client::usage::{NodeUsage, Usage};
 use unibody_state::planner::homes::Stays;
 use unibody_state::planner::load::{Balancer, MINUTES, Minute, NodeLoad, Plan};
-use unibody_state::{
-    Balancing, Command, EventKind, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, State,
-};
+use unibody_state::{Balancing, Command, EventKind, MigrationCommand, MoveCause, MoveOrder, State};
 
 use crate::clock::now;
 use crate::cluster::Reports;
@@ -152,7 +150,7 @@ pub(crate) async fn plan(
         for &node in &survey.question.nodes {
             lacks.extend(
                 survey
-                    .missing(state, name, vm, node)
+                    .missing(name, vm, node)
                     .pop()
                     .map(|why| ((name.clone(), node), why)),
             );
@@ -196,8 +194,7 @@ pub(crate) async fn run(handle: ClusterHandle, minutes: Minutes, reports: Arc<Re
     loop {
         tokio::time::sleep(MINUTE).await;
         let state = Arc::clone(&handle.cluster.view().state);
-        let has_work =
-            state.format >= FORMAT_WITH_MIGRATION && state.nodes.len() > 1 && !state.vms.is_empty();
+        let has_work = state.nodes.len() > 1 && !state.vms.is_empty();
         let is_active = has_work && state.shutdown.is_none() && handle.cluster.is_leader();
         let new = if is_active {
             usage::read(&handle, true).await

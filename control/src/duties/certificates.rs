@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use unibody_state::{AccessCommand, Command, FORMAT_WITH_USERS, WebCertificates};
+use unibody_state::{AccessCommand, Command, WebCertificates};
 
 use crate::access::certificates;
 use crate::clock::now;
@@ -44,10 +44,7 @@ pub(crate) async fn keep(handle: ClusterHandle) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let view = handle.cluster.view();
-        if handle.cluster.is_leader()
-            && view.state.format >= FORMAT_WITH_USERS
-            && certificates::due(&view.state, now()).is_some()
-        {
+        if handle.cluster.is_leader() && certificates::due(&view.state, now()).is_some() {
             // If this fails, the next round tries again.
             renew_if_due(&handle).await.ok();
         }

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use unibody_client::local_request::LocalRequest;
 use unibody_dataplane::pace::{Counts, Pressure};
-use unibody_state::{FORMAT_WITH_DRILLS, NodeId};
+use unibody_state::NodeId;
 
 use crate::cluster::handle::ClusterHandle;
 
@@ -26,8 +26,7 @@ pub(crate) async fn run(handle: ClusterHandle, pressure: Arc<Pressure>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (copies, view) = (pressure.copies_here(), handle.cluster.view());
-        let is_copying =
-            std::mem::replace(&mut seen, copies) != copies && view.state.format >= FORMAT_WITH_DRILLS;
+        let is_copying = std::mem::replace(&mut seen, copies) != copies;
         let is_wanted =
             |node: &NodeId| is_copying && *node != handle.me && view.state.nodes.contains_key(node);
         asking
@@ -69,7 +68,7 @@ pub(crate) async fn find_quiet_guests(handle: ClusterHandle, pressure: Arc<Press
             &handle.cluster.view().state,
             std::mem::replace(&mut busy, neighbours.busy_here()),
         );
-        if busy == before || state.format < unibody_state::FORMAT_WITH_KEYS {
+        if busy == before {
             continue;
         }
         let owners = state

@@ -40,7 +40,7 @@ fn is_due((state, site): (&State, &Site), name: &str, standby: &Standby, listing
     let applied = standby
         .point
         .as_ref()
-        .filter(|point| state.is_ready(point) && (point.ancestry.is_some() || !site.tracks))
+        .filter(|point| state.is_ready(point) && point.ancestry.is_some())
         .and_then(|point| point.backup.as_ref());
     let has_news = |all: &[Listed]| {
         wanted(name, standby.point.as_ref(), site, all).map_or(true, |found| {

@@ -1,7 +1,5 @@
 //! Drives the background work of `crate::volumes`: snapshots and verification.
 
-use unibody_state::FORMAT_WITH_SNAPSHOTS;
-
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::handle::any_node::ClusterNode;
 use crate::volumes::snapshots::{CHORES_INTERVAL, Chores};
@@ -13,11 +11,7 @@ pub(crate) async fn do_chores(handle: ClusterHandle) {
     loop {
         tokio::time::sleep(CHORES_INTERVAL).await;
         let view = handle.cluster.view();
-        if handle.cluster.is_leader()
-            && view.state.shutdown.is_none()
-            && view.state.format >= FORMAT_WITH_SNAPSHOTS
-            && Chores::are_possible(&view.state)
-        {
+        if handle.cluster.is_leader() && view.state.shutdown.is_none() && Chores::are_possible(&view.state) {
             let any_node = ClusterNode::new(handle.clone());
             let round = tokio::task::spawn_blocking(move || {
                 chores.run(&any_node);

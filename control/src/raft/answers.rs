@@ -132,9 +132,7 @@ impl net::Serve for Core {
                 }
                 None => self.answer_proposal(request).await,
             },
-            Call::Join {
-                format,
-                command, .. } => match refuse_format(format) {
+            Call::Join { format, command, .. } => match refuse_format(format) {
                 Some(reply) => reply,
                 None if *self.catching_up.borrow() => Reply::Busy(CATCHING_UP.into()),
                 None => match &command {

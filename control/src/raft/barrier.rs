@@ -78,7 +78,11 @@ impl Core {
     /// Ends when the state has a format in which this node serves.
     pub(super) async fn served(&self) {
         let mut views = self.views.clone();
-        if views.wait_for(|view| view.state.format >= FORMAT_SERVED).await.is_err() {
+        if views
+            .wait_for(|view| view.state.format >= FORMAT_SERVED)
+            .await
+            .is_err()
+        {
             // Raft has stopped.
             std::future::pending().await
         }
@@ -94,7 +98,12 @@ impl Core {
 
     /// The nodes that are upgraded, and the newest format that they all support. The error names the nodes that hold the raise up.
     async fn survey(&self, state: &State, without: &[String]) -> Result<(BTreeSet<NodeId>, u32), String> {
-        let others = Vec::from_iter(state.nodes.iter().filter(|(node, _)| **node != self.identity.node));
+        let others = Vec::from_iter(
+            state
+                .nodes
+                .iter()
+                .filter(|(node, _)| **node != self.identity.node),
+        );
         let programs = join_all(others.iter().map(|(node, _)| self.program_of(**node))).await;
         let (mut upgraded, mut format) = (BTreeSet::from([self.identity.node]), self.options.knows);
         let mut obstacles = Vec::new();
@@ -105,7 +114,9 @@ impl Core {
                     upgraded.insert(*node);
                     format = format.min(knows);
                 }
-                Program::Old => obstacles.push(format!("{name} runs an older program: stop its VMs, and upgrade it")),
+                Program::Old => obstacles.push(format!(
+                    "{name} runs an older program: stop its VMs, and upgrade it"
+                )),
                 Program::Unknown if without.contains(name) => {}
                 Program::Unknown => obstacles.push(format!(
                     "{name} does not answer: if it is lost, start this node with `--upgrade-without {name}`"
@@ -146,7 +157,10 @@ impl Core {
     pub(super) fn outdated_notices(&self) -> Vec<String> {
         let state = &self.view().state;
         let is_leader = self.term_led().is_some();
-        let outdated = state.nodes.iter().filter(|(node, _)| is_leader && self.peers.is_outdated(**node));
+        let outdated = state
+            .nodes
+            .iter()
+            .filter(|(node, _)| is_leader && self.peers.is_outdated(**node));
         let notice = |name: &String| {
             format!(
                 "node {name} runs a program that is too old for control format {}, so it counts as down: install the program of the other nodes there, and restart it",

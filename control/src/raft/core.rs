@@ -102,7 +102,7 @@ impl Core {
         let processes = processes.map_err(unreadable)?;
         let key = store.private_key().await.map_err(unreadable)?;
         let mut me = Me::new(identity.node, options.incarnation, &key, options.keyring.clone());
-me.knows = options.knows;
+        me.knows = options.knows;
         let peers = Arc::new(Peers::new(me.clone(), options.gate.clone()));
         let (sender, views) = watch::channel(Arc::new(View::new(&machine, Changes::default())));
         let raft = Raft::new(
@@ -294,7 +294,6 @@ me.knows = options.knows;
         self.formats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-
     pub(super) fn notices(&self) -> Vec<String> {
         let edited = self.edited.borrow().clone();
         let short = self.store.is_short().then(|| {
@@ -314,7 +313,7 @@ me.knows = options.knows;
         .into_iter()
         .flatten()
         .chain(self.outdated_notices())
-.chain(self.link_notices())
+        .chain(self.link_notices())
         .collect()
     }
 

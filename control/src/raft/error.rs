@@ -55,12 +55,14 @@ pub enum ClusterError {
     )]
     OlderVoter(PathBuf),
     /// The operator wants to upgrade without a node that the cluster does not have.
-#[error("the cluster has no node {0} that the upgrade could leave out: its nodes are {1}")]
-NoSuchNode(String, String),
-/// A new node has joined a cluster in which it does not serve.
-#[error("this node has joined, but the cluster runs a release before 0.5.0: upgrade the cluster, and start this node with `unibody node run`")]
-NotUpgraded,
-/// The node is not a member yet, and keeps trying.
+    #[error("the cluster has no node {0} that the upgrade could leave out: its nodes are {1}")]
+    NoSuchNode(String, String),
+    /// A new node has joined a cluster in which it does not serve.
+    #[error(
+        "this node has joined, but the cluster runs a release before 0.5.0: upgrade the cluster, and start this node with `unibody node run`"
+    )]
+    NotUpgraded,
+    /// The node is not a member yet, and keeps trying.
     #[error("this node is not a member yet: {0}; `unibody node run` tries again")]
     NotYet(String),
 }

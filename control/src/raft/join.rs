@@ -108,8 +108,8 @@ impl Core {
                             && record.memory == options.memory
                     };
                     // Below this format the other nodes may not know the commands that describe a node.
-let is_served = view.state.format >= FORMAT_SERVED;
-if is_served && record.web != options.web {
+                    let is_served = view.state.format >= FORMAT_SERVED;
+                    if is_served && record.web != options.web {
                         let command = Command::SetWebAddresses(me, options.web.clone());
                         // If this fails, the next round tries again.
                         self.propose(self.request(), &command).await.ok();
@@ -203,7 +203,7 @@ if is_served && record.web != options.web {
                 domain: options.domain.clone(),
             };
             let outcome = self.propose(self.request(), &command).await;
-why = outcome.err().map(|error| error.to_string());
+            why = outcome.err().map(|error| error.to_string());
         }
         let notice = why.map(|why| format!("{}: {why}", edited.join("; ")));
         let before = self.edited.send_replace(notice.clone());

@@ -27,7 +27,7 @@ impl Core {
 
     /// A task of its own, so that a disk that hangs delays no rotation.
     pub(super) async fn save_keys(self: Arc<Self>) {
-self.served().await;
+        self.served().await;
         loop {
             let (changed, keyring, dir) = (
                 self.me.keyring.changed(),
@@ -55,9 +55,9 @@ self.served().await;
     /// backup of the state opens disks that are added later.
     pub(super) async fn tell_key(self: Arc<Self>) {
         self.served().await;
-let (me, mut views) = (self.me.node, self.views.clone());
+        let (me, mut views) = (self.me.node, self.views.clone());
         let missing = |state: &State| {
-            if  !state.nodes.contains_key(&me) {
+            if !state.nodes.contains_key(&me) {
                 None
             } else if !state.keys.nodes.contains_key(&me) {
                 Some(KeyCommand::Node(me, self.me.public_key().into()))

@@ -106,7 +106,6 @@ pub(super) enum Call {
     },
 }
 
-
 /// The reply to a call.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -206,8 +205,8 @@ pub(super) enum DialError {
 /// The frames of a connection, and what its peer has proven.
 fn frames(connection: Connection, end: End) -> (Proof, Link<Stream>) {
     let proof = connection.proof.clone();
-let (stream, key) = connection.into_stream();
-(proof, Link::new(stream, key, end))
+    let (stream, key) = connection.into_stream();
+    (proof, Link::new(stream, key, end))
 }
 
 #[derive(Default)]
@@ -223,7 +222,7 @@ struct Entry {
     last_answer: Option<Instant>,
     /// When its program was last found too old for the cluster.
     outdated: Option<Instant>,
- links: Arc<AtomicUsize>,
+    links: Arc<AtomicUsize>,
 }
 
 impl Entry {
@@ -393,17 +392,19 @@ impl Peers {
             }
         }
         if let Some(node) = expect.filter(|_| matches!(dialed, Ok(_) | Err(HandshakeError::Outdated))) {
-self.with(node, |entry| entry.outdated = dialed.is_err().then(Instant::now));
-}
-Ok(frames(dialed?, End::Dialer))
+            self.with(node, |entry| entry.outdated = dialed.is_err().then(Instant::now));
+        }
+        Ok(frames(dialed?, End::Dialer))
     }
 
     /// Whether a node has lately answered with a program that is too old for the cluster.
-pub(super) fn is_outdated(&self, node: NodeId) -> bool {
-self.with(node, |entry| entry.outdated.is_some_and(|at| at.elapsed() < DISTRUST_SHOWN))
-}
+    pub(super) fn is_outdated(&self, node: NodeId) -> bool {
+        self.with(node, |entry| {
+            entry.outdated.is_some_and(|at| at.elapsed() < DISTRUST_SHOWN)
+        })
+    }
 
-/// The notice that another node has lately refused this one.
+    /// The notice that another node has lately refused this one.
     pub(super) fn distrust(&self) -> Option<String> {
         let (_, address) = self
             .refused

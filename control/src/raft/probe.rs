@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use openraft::rt::WatchReceiver;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
-use unibody_state::{EventKind, FORMAT_WITH_VERIFICATION, NodeId, State};
+use unibody_state::{EventKind, NodeId, State};
 
 use super::core::Core;
 use super::frame::Link;
@@ -143,7 +143,7 @@ impl Core {
             }
             let state = Arc::clone(&self.view().state);
             let mut nodes: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-            nodes.retain(|node| *node != self.identity.node );
+            nodes.retain(|node| *node != self.identity.node);
             self.links().set_nodes(&nodes);
             for (_, task) in tasks.extract_if(.., |node, _| !nodes.contains(node)) {
                 task.abort();

@@ -57,8 +57,7 @@ pub(crate) const FILE: &str = "cluster.redb";
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const SNAPSHOT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("snapshot");
-/// A table of its own, because released versions take everything in `snapshot` for the last snapshot. They do not know
-/// this table.
+/// The snapshot that is being written. It replaces the last one when it is complete.
 const NEXT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("next-snapshot");
 
 const IDENTITY_MAGIC: &str = "unibody node";

@@ -46,7 +46,7 @@ impl Core {
         let format = {
             let formats = self.formats();
             let known = |(node, record): (&NodeId, &Node)| match formats.get(node) {
-                _ if *node == self.identity.node  => self.options.knows,
+                _ if *node == self.identity.node => self.options.knows,
                 // This entry counts only for the process that reported it: a new process may run another program.
                 Some((incarnation, format)) if *incarnation == record.incarnation => *format,
                 _ => FORMAT_OLDEST,

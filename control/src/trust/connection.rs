@@ -14,8 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use unibody_client::connection::Untrusted;
 use unibody_dataplane::wire::handshake::{
-    self, HandshakeError, Incarnation, PARAMS, Params, Peer, Purpose, Refusal,
-    SessionKey,
+    self, HandshakeError, Incarnation, PARAMS, Params, Peer, Purpose, Refusal, SessionKey,
 };
 use unibody_dataplane::wire::record::{Direction, Secrets};
 use unibody_state::{NodeId, hex_u128};
@@ -194,7 +193,13 @@ impl Connection {
         let (tcp, secrets) = self.channel.into_records()?;
         let tcp = tcp.into_std()?;
         tcp.set_nonblocking(false)?;
-        let peer = Peer { node: self.proof.node, incarnation: self.incarnation, params: self.params, key, secrets };
+        let peer = Peer {
+            node: self.proof.node,
+            incarnation: self.incarnation,
+            params: self.params,
+            key,
+            secrets,
+        };
         Ok((tcp, peer))
     }
 }
@@ -207,7 +212,7 @@ pub(crate) struct Me {
     pub(crate) keyring: Keyring,
     /// The newest format that its program supports.
     pub(crate) knows: u32,
- pub(super) tls: Arc<Tls>,
+    pub(super) tls: Arc<Tls>,
 }
 
 /// Gives a handshake its time.
@@ -232,15 +237,14 @@ impl Me {
             node,
             incarnation,
             keyring,
-knows: unibody_state::FORMAT,
- tls: Tls::new(seed).into(),
+            knows: unibody_state::FORMAT,
+            tls: Tls::new(seed).into(),
         }
     }
 
     pub(crate) fn public_key(&self) -> &str {
         &self.tls.public
     }
-
 
     fn hello(&self, channel: &Channel, purpose: Purpose, params: Params) -> Message {
         let proofs = self
@@ -254,8 +258,8 @@ knows: unibody_state::FORMAT,
             incarnation: self.incarnation,
             purpose: purpose as u8,
             params,
-proofs,
-knows: Some(self.knows),
+            proofs,
+            knows: Some(self.knows),
         })
     }
 
@@ -278,7 +282,10 @@ knows: Some(self.knows),
             .then_some(secret.rotation);
         let proof = Proof {
             node: hello.node,
-            key, rotation, knows: hello.knows };
+            key,
+            rotation,
+            knows: hello.knows,
+        };
         if !self.keyring.is_proven(&proof) {
             return Err(HandshakeError::WrongToken);
         }
@@ -320,7 +327,11 @@ knows: Some(self.knows),
                 channel.send(&Message::Ready).await?;
             }
             Ok(Connection {
-                channel, incarnation: Incarnation(hello.incarnation), params: hello.params, purpose, proof,
+                channel,
+                incarnation: Incarnation(hello.incarnation),
+                params: hello.params,
+                purpose,
+                proof,
             })
         })
         .await
@@ -375,17 +386,19 @@ knows: Some(self.knows),
         in_time(HANDSHAKE_MAX, async {
             tcp.set_nodelay(true)?;
             let mut head = [0; handshake::HEAD.len()];
-tcp.read_exact(&mut head).await?;
-if head != handshake::HEAD {
-return Err(HandshakeError::Malformed("no TLS"));
-}
-self.answer(Channel::accept(&self.tls, tcp).await?, purposes).await
+            tcp.read_exact(&mut head).await?;
+            if head != handshake::HEAD {
+                return Err(HandshakeError::Malformed("no TLS"));
+            }
+            self.answer(Channel::accept(&self.tls, tcp).await?, purposes)
+                .await
         })
         .await
     }
 
     async fn answer(&self, mut channel: Channel, purposes: &[Purpose]) -> Result<Option<Connection>> {
-        let checked = match channel.receive().await? { Message::Hello(hello) => self.check(&channel, &hello, purposes).map(|found| (hello, found)),
+        let checked = match channel.receive().await? {
+            Message::Hello(hello) => self.check(&channel, &hello, purposes).map(|found| (hello, found)),
             Message::Join { until, proof } => {
                 channel.send(&self.answer_join(&channel, until, &proof)).await?;
                 return Ok(None);
@@ -397,14 +410,16 @@ self.answer(Channel::accept(&self.tls, tcp).await?, purposes).await
             channel.send(&Message::Refused(refusal as u8)).await.ok();
         }
         let (hello, (purpose, proof)) = checked?;
-        channel
-            .send(&self.hello(&channel, purpose, [0; PARAMS]))
-            .await?;
+        channel.send(&self.hello(&channel, purpose, [0; PARAMS])).await?;
         if purpose == Purpose::Data && !matches!(channel.receive().await?, Message::Ready) {
             return Err(UNEXPECTED);
         }
         Ok(Some(Connection {
-            channel, incarnation: Incarnation(hello.incarnation), params: hello.params, purpose, proof,
+            channel,
+            incarnation: Incarnation(hello.incarnation),
+            params: hello.params,
+            purpose,
+            proof,
         }))
     }
 
@@ -427,5 +442,3 @@ self.answer(Channel::accept(&self.tls, tcp).await?, purposes).await
 pub(super) fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
-
-

@@ -35,7 +35,13 @@ impl std::fmt::Debug for JoinToken {
 
 impl std::fmt::Display for JoinToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "unibody-{}{:010x}-{}", hex(&self.key), self.until, self.seeds.join(","))
+        write!(
+            f,
+            "unibody-{}{:010x}-{}",
+            hex(&self.key),
+            self.until,
+            self.seeds.join(",")
+        )
     }
 }
 
@@ -46,7 +52,9 @@ impl std::str::FromStr for JoinToken {
         let parse = || {
             let (digits, seeds) = text.trim().strip_prefix("unibody-")?.split_once('-')?;
             let (key, until) = digits.split_at_checked(64)?;
-            let until = u64::from_str_radix(until, 16).ok().filter(|_| until.len() == 10)?;
+            let until = u64::from_str_radix(until, 16)
+                .ok()
+                .filter(|_| until.len() == 10)?;
             let seeds = seeds
                 .split(',')
                 .map(|seed| seed.contains(':').then(|| seed.to_owned()))
@@ -72,7 +80,11 @@ impl JoinToken {
     /// The same for so many seconds.
     pub fn lasting(keyring: &Keyring, seconds: u64, seeds: Vec<String>) -> Self {
         let until = now() + seconds;
-JoinToken { key: keyring.secret().join_key(until), until, seeds }
+        JoinToken {
+            key: keyring.secret().join_key(until),
+            until,
+            seeds,
+        }
     }
 
     /// Gets the secrets from one of the nodes. Blocks. The error says what to do.
@@ -125,7 +137,7 @@ JoinToken { key: keyring.secret().join_key(until), until, seeds }
         channel
             .send(&Message::Join {
                 until: self.until,
-proof: channel.prove(&self.key),
+                proof: channel.prove(&self.key),
             })
             .await?;
         match channel.receive().await? {

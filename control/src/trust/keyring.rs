@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use unibody_state::{FORMAT_SERVED,  KeyCommand, NodeId, SECRETS_KEPT, Secret, State};
+use unibody_state::{FORMAT_SERVED, KeyCommand, NodeId, SECRETS_KEPT, Secret, State};
 
 use super::secret::ClusterSecret;
 use crate::{durable, envelope};
@@ -59,11 +59,18 @@ pub struct Keyring {
 
 impl Keyring {
     pub(crate) fn new(secrets: Vec<ClusterSecret>) -> Self {
-        Keyring::of(Contents { secrets, nodes: BTreeMap::new(), requires_tls: true })
+        Keyring::of(Contents {
+            secrets,
+            nodes: BTreeMap::new(),
+            requires_tls: true,
+        })
     }
 
     fn of(contents: Contents) -> Self {
-        Keyring { contents: watch::Sender::new(contents), format: Arc::default() }
+        Keyring {
+            contents: watch::Sender::new(contents),
+            format: Arc::default(),
+        }
     }
 
     /// The keyring of a new cluster.
@@ -94,16 +101,16 @@ impl Keyring {
         let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let contents = self.contents.borrow().clone();
         if read(dir).as_ref() == Some(&contents) {
-return Ok(());
-}
-durable::replace(&dir.join(FILE), &envelope::seal(MAGIC, FILE_FORMAT, &contents))
+            return Ok(());
+        }
+        durable::replace(&dir.join(FILE), &envelope::seal(MAGIC, FILE_FORMAT, &contents))
     }
 
     /// Takes over what a state says, unless it is from before the last rotation: a node that joins sees the whole past.
     pub(crate) fn follow(&self, state: &State) {
         self.format.fetch_max(state.format, Ordering::Relaxed);
-self.contents.send_if_modified(|known| {
- if  state.keys.rotation() < known.secret().rotation {
+        self.contents.send_if_modified(|known| {
+            if state.keys.rotation() < known.secret().rotation {
                 return false;
             }
             let later = state.keys.secrets.iter().map(|(&rotation, text)| ClusterSecret {
@@ -141,7 +148,6 @@ self.contents.send_if_modified(|known| {
     pub(crate) fn secrets(&self) -> Vec<ClusterSecret> {
         self.contents.borrow().secrets.clone()
     }
-
 
     /// Whether a peer counts as the node that it has named, and can follow the log.
     pub(crate) fn admits(&self, proof: &Proof) -> bool {

@@ -41,7 +41,7 @@ impl Rescuer {
             .map_err(|_| Unmet::Node)?;
         match timeout(HANDSHAKE_MAX, channel.receive()).await {
             Ok(Ok(Message::Rescue(proof))) if channel.is_proven(&self.key, &proof) => {
-                Ok(Box::new(channel.stream))
+                Ok(channel.stream)
             }
             Ok(Ok(Message::Rescue(_))) => Err(Unmet::OtherKey),
             _ => Err(Unmet::Node),
@@ -62,7 +62,7 @@ impl Rescuer {
     pub(crate) async fn accept(&self, mut tcp: TcpStream) -> Option<Stream> {
         let accept = async {
             tcp.set_nodelay(true)?;
-            tcp.read_exact(&mut [0; handshake::HEAD]).await?;
+            tcp.read_exact(&mut [0; handshake::HEAD.len()]).await?;
             Channel::accept(&self.tls, tcp).await
         };
         self.prove(timeout(HANDSHAKE_MAX, accept).await.ok()?.ok()?)

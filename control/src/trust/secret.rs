@@ -39,7 +39,6 @@ impl ClusterSecret {
         blake3::derive_key(context, &self.bytes())
     }
 
-
     /// For the proofs in a handshake.
     pub(super) fn proving_key(&self) -> [u8; 32] {
         self.derive("unibody 2026-12 proof of the secret")

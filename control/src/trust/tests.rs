@@ -184,10 +184,7 @@ async fn the_records_of_reactors_are_those_of_rustls() {
     for ours in 0..2 {
         let mut ends = meet(&first, &second, Purpose::Data).await;
         let (mut tcp, peer) = ends[ours].take().unwrap().into_link().unwrap();
-        let (mut rustls, secrets) = (
-            ends[1 - ours].take().unwrap().into_stream().0,
-peer.secrets,
-        );
+        let (mut rustls, secrets) = (ends[1 - ours].take().unwrap().into_stream().0, peer.secrets);
         let (mut send, mut record, mut got) = (Cipher::new(&secrets.send), vec![0; SEALED_MAX], [0; 9]);
         for word in [b"one", b"two", b"six"] {
             record[HEADER..][..3].copy_from_slice(word);

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use unibody_client::local_request::LocalAnswer;
 use unibody_client::moves::MoveProgress;
 use unibody_client::vm_control::VmAct;
-use unibody_state::{Command, EventKind, FORMAT_WITH_NETWORKS, NodeId, State, Vm};
+use unibody_state::{Command, EventKind, NodeId, State, Vm};
 
 use super::context::{Context, Input, Running};
 use super::host_volumes::HostVolumes;
@@ -38,9 +38,8 @@ use super::placed::{forget_placement, placement};
 use super::start::start;
 use super::start_order;
 use super::turns::Turns;
-use super::wishes::{choose_other_node, cpu_limits, end_of};
+use super::wishes::{cpu_limits, end_of, fits_elsewhere};
 use crate::agent::volumes::Volumes;
-use crate::random::random;
 use crate::shutdown::Clock;
 use crate::stream::Duplex;
 use crate::vm_host::VmHost;
@@ -338,12 +337,9 @@ impl VmController {
                 self.give_up_placement(context, name, vm.epoch);
                 continue;
             }
-            if self.take_should_move(name)
-                && let Some(node) = choose_other_node(state, context.me, vm.spec.memory, random())
-            {
-                // The leader of an older cluster does not ask what nodes lack, and would choose this one again.
-                let node = (state.format < FORMAT_WITH_NETWORKS).then_some(node);
-                self.place(context, name, node, vm.epoch);
+            if self.take_should_move(name) && fits_elsewhere(state, context.me, vm.spec.memory) {
+                // The leader chooses, since it asks what each node lacks.
+                self.place(context, name, None, vm.epoch);
                 continue;
             }
             let sockets: Option<Vec<(String, PathBuf)>> = vm

@@ -50,19 +50,8 @@ pub(super) fn end_of(state: &State, me: NodeId, name: &str, placement: Option<u3
     }
 }
 
-/// Chooses a random other node with room for a VM. The choice is random so that a node that cannot run the VM either
-/// is not chosen again and again.
-pub(super) fn choose_other_node(
-    state: &State,
-    me: NodeId,
-    memory: u64,
-    random_number: u128,
-) -> Option<NodeId> {
-    let others = state.nodes.iter().filter(|(id, node)| **id != me && !node.drain);
-    let fit: Vec<_> = others
-        .map(|(id, _)| *id)
-        .filter(|id| state.memory_free(*id) >= memory)
-        .collect();
-    let at = random_number.checked_rem(fit.len() as u128)?;
-    Some(fit[at as usize])
+/// Whether another node has room for a VM.
+pub(super) fn fits_elsewhere(state: &State, me: NodeId, memory: u64) -> bool {
+    let mut others = state.nodes.iter().filter(|(id, node)| **id != me && !node.drain);
+    others.any(|(id, _)| state.memory_free(*id) >= memory)
 }

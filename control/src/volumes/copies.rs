@@ -8,11 +8,10 @@ use unibody_client::replicas::{Copies, LimitChange, Rates};
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::planner::copies::plan;
 use unibody_state::{
-    Command, Disk, FORMAT_WITH_VERIFICATION, LayoutCommand, MIRROR_MAX, Named, Refused, State, Volume,
-    require_format,
+    Command, Disk, LayoutCommand, MIRROR_MAX, Named, Refused, State, Volume, 
 };
 
-use crate::volumes::layout::{check_format, resolve};
+use crate::volumes::layout::{ resolve};
 use crate::volumes::{AnyNode, Failed};
 
 /// The volumes of the VM with this name, or the volume.
@@ -74,7 +73,6 @@ fn check_fewer(state: &State, name: &str, mirror: u32) -> Result<(), Refused> {
 /// Sets the number of copies. Returns the volumes that have changed. New copies are filled in the background.
 pub(crate) fn set(any_node: &dyn AnyNode, name: &str, new: &Copies) -> Result<Vec<String>, Failed> {
     let state = any_node.state()?;
-    require_format(state.format, FORMAT_WITH_VERIFICATION)?;
     if !(1..=MIRROR_MAX).contains(&new.mirror) {
         return Err(Refused::Mirror(new.mirror).into());
     }
@@ -90,7 +88,6 @@ pub(crate) fn set_layout(
     change: &LayoutChange,
 ) -> Result<Vec<String>, Failed> {
     let state = any_node.state()?;
-    check_format(&state)?;
     let mut changes = Changes::new(any_node, &state);
     for name in volumes_of(&state, name, change.vm)? {
         let volume = state.volume(&name)?;
@@ -122,7 +119,6 @@ pub(crate) fn set_limit(
     change: &LimitChange,
 ) -> Result<BTreeMap<String, Rates>, Failed> {
     let state = any_node.state()?;
-    require_format(state.format, unibody_state::FORMAT_WITH_KEYS)?;
     let (mut changes, mut rates) = (Changes::new(any_node, &state), BTreeMap::new());
     for name in volumes_of(&state, name, change.vm)? {
         let volume = state.volume(&name)?;

@@ -1,10 +1,7 @@
 //! Exports the recovery key. The ledgers change to a new key only when its export is not held, since the earlier one is useless then.
 
 use unibody_client::recovery::{ExportedKey, KeyExport};
-use unibody_state::{
-    Command, FORMAT_WITH_RECOVERY, KeyCommand, Recovery, RecoveryCommand, Refused, Secret, State,
-    require_format,
-};
+use unibody_state::{Command, KeyCommand, Recovery, RecoveryCommand, Refused, Secret, State, };
 
 use super::{AnyNode, Failed};
 use crate::ledger::RecoveryKey;
@@ -23,7 +20,6 @@ pub(crate) fn export(
     any_node: &dyn AnyNode,
     KeyExport { force, hold, confirm }: KeyExport,
 ) -> Result<ExportedKey, Failed> {
-    require_format(any_node.state()?.format, FORMAT_WITH_RECOVERY)?;
     any_node.commit(Command::Keys(KeyCommand::Disks(Secret(draw()))))?;
     let state = any_node.state()?;
     let newest = RecoveryKey(state.keys.disks.clone());

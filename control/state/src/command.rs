@@ -1,11 +1,13 @@
 //! The commands that change the control state. Raft's log holds them, so their JSON is a format
 //! (`docs/formats/control.md`). A new or changed command raises [`super::FORMAT`].
 
+mod properties;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::config::Proposal;
-use unibody_dataplane::ids::{DiskUuid, VolumeId};
+use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::store::Position;
 
 use super::ids::{DefinitionDigest, NodeId, disk_uuid, hex_u128, moves, placement, position, proposal};
@@ -577,79 +579,4 @@ pub enum Command {
     Standby(String, super::StandbyCommand),
     /// Several commands in one log entry. Each gets its own answer, and a refusal does not stop the others.
     Batch(Vec<Command>),
-}
-
-impl Command {
-    /// For how many seconds a node must have had no lease before this command may be proposed.
-    pub fn waited(&self) -> u32 {
-        match self {
-            Command::TakeVm { waited, .. } => *waited,
-            Command::Batch(commands) => commands.iter().map(Command::waited).max().unwrap_or(0),
-            _ => 0,
-        }
-    }
-
-    /// The name of the volume that the command changes, if it is for a single volume.
-    pub fn volume(&self) -> Option<&str> {
-        match self {
-            Command::CreateVolume { name, .. }
-            | Command::ResizeVolume { name, .. }
-            | Command::SetMirror { name, .. }
-            | Command::SetLimit { name, .. }
-            | Command::DeleteVolume { name }
-            | Command::Renew { name, .. }
-            | Command::Attach { name, .. }
-            | Command::Raise { name, .. }
-            | Command::Release { name, .. }
-            | Command::Revoke { name, .. }
-            | Command::Handover { name, .. }
-            | Command::Propose { name, .. }
-            | Command::Move { name, .. }
-            | Command::AddReplicas { name, .. }
-            | Command::RemoveReplicas { name, .. }
-            | Command::MarkReplicasStale { name, .. } => Some(name),
-            Command::Of { command, .. } | Command::Unfinished(command) => command.volume(),
-            _ => None,
-        }
-    }
-
-    /// Whether the command enlarges the state, so that it is refused when the file system of the state store is nearly
-    /// full.
-    pub fn grows_state(&self) -> bool {
-        matches!(
-            self.unbound(),
-            Command::CreateVolume { .. }
-                | Command::ResizeVolume { .. }
-                | Command::SetMirror { .. }
-                | Command::Layout(super::LayoutCommand::Set { .. })
-                | Command::CreateVm { .. }
-                | Command::DescribeVm { .. }
-                | Command::DefineVm(_)
-                | Command::CreateNetwork { .. }
-                | Command::Snapshots(super::SnapshotCommand::Clone { .. })
-                | Command::Drill(super::DrillCommand::Begin { .. })
-                | Command::Task(super::TaskCommand {
-                    step: super::TaskStep::Submit(..) | super::TaskStep::Make(_),
-                    ..
-                })
-        )
-    }
-
-    /// Binds the command to the volume with this number, so that it is refused if another volume has the name by then.
-    pub fn of(self, volume: VolumeId) -> Self {
-        Command::Of {
-            volume: volume.0,
-            command: Box::new(self),
-        }
-    }
-
-    /// The command inside [`Command::Of`], [`Command::Unfinished`] or a layout, or the command itself.
-    pub fn unbound(&self) -> &Command {
-        match self {
-            Command::Of { command, .. }
-            | Command::Unfinished(command)
-            | Command::Layout(super::LayoutCommand::Create { create: command, .. }) => command.unbound(),
-            command => command,
-        }
-    }
 }

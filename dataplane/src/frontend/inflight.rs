@@ -120,11 +120,6 @@ impl Region {
         self.resumed
     }
 
-    /// Whether a queue of this size has its log in the annex.
-    pub(crate) fn needs_annex(&self, size: u16) -> bool {
-        size > self.size
-    }
-
     /// Whether any request is in flight.
     pub(crate) fn has_requests(&self) -> bool {
         let has_requests = |index, size: u16| {

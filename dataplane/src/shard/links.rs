@@ -228,7 +228,7 @@ impl Shard {
         {
             server.set_lanes(lanes);
             for up in self.directory.disks() {
-                server.offer(up.index.0, offer(up, lane,  &self.mailboxes));
+                server.offer(up.index.0, offer(up, lane, &self.mailboxes));
             }
         }
         self.bring(at, fd, peer);
@@ -274,7 +274,7 @@ impl Shard {
                 && let End::Server(server) = &mut link.end
             {
                 let lane = link.lane;
-                server.offer(disk.0, up.and_then(|up| offer(up, lane,  &self.mailboxes)));
+                server.offer(disk.0, up.and_then(|up| offer(up, lane, &self.mailboxes)));
             }
         }
     }
@@ -511,7 +511,7 @@ impl Shard {
 }
 
 /// What is announced of a disk on a lane.
-fn offer(up: &DiskUp, lane: Lane,  mailboxes: &Mailboxes) -> Option<Offer> {
+fn offer(up: &DiskUp, lane: Lane, mailboxes: &Mailboxes) -> Option<Offer> {
     let is_on_lane = lane.leads_to(mailboxes.owner(up.index.0), mailboxes.reactors());
     // Null disks store no data and are not offered to peers.
     (is_on_lane && !up.null).then_some(Offer {

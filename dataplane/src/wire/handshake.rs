@@ -6,7 +6,7 @@ mod outcome;
 
 use std::fmt;
 
-pub use outcome::{ HandshakeError, Refusal, reason};
+pub use outcome::{HandshakeError, Refusal, reason};
 
 use super::record::Secrets;
 pub use crate::ids::NodeId;

@@ -85,10 +85,6 @@ impl Relay {
         *self.state.tamper.lock().unwrap() = Some(tamper);
     }
 
-    pub(crate) fn retarget(&self, target: SocketAddr) {
-        *self.state.target.lock().unwrap() = target;
-    }
-
     pub(crate) fn cuts(&self) -> u64 {
         self.state.cuts.load(Ordering::SeqCst)
     }

@@ -371,7 +371,6 @@ fn resume_from_a_log_for(size: u16) {
     driver.put(0x8000, &[0x77; 512]);
     driver.write_sector(0, 1, GUEST + 0x8000);
     wait_until("the first is done", || driver.used() == 1);
-    assert_eq!(export.handle().needs_annex(), size < SIZE);
     // The first process takes two more requests and never answers them.
     plane.control.hold.store(true, Ordering::Relaxed);
     driver.write_sector(1, 2, GUEST + 0x8000);

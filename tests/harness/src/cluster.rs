@@ -63,16 +63,14 @@ impl Plan {
         }
     }
 
-    /// Starts the nodes and waits until the cluster is ready. The first `disks` nodes have a disk.
+    /// A cluster of so many nodes whose directories and disks are in the place already. None runs.
+pub fn stopped(self, nodes: usize) -> Cluster {
+Cluster { plan: self, nodes: (0..nodes).map(|_| None).collect(), stopped: None, clients: Mutex::default(), environment: Vec::new() }
+}
+
+/// Starts the nodes and waits until the cluster is ready. The first `disks` nodes have a disk.
     pub fn start(self, nodes: usize, disks: usize) -> Cluster {
-        let mut cluster = Cluster {
-            plan: self,
-            nodes: Vec::new(),
-            stopped: None,
-            clients: Mutex::default(),
-            plain: BTreeMap::new(),
-            environment: Vec::new(),
-        };
+        let mut cluster = self.stopped(0);
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
         wait_slowly(TIMEOUT, "disks, voters and the format are ready", || {
             let status = cluster.try_status(1)?;
@@ -100,8 +98,6 @@ pub struct Cluster {
     stopped: Option<usize>,
     /// The connections of [`Cluster::poll_status`], by node.
     clients: Mutex<BTreeMap<usize, Client>>,
-    /// The address and the token of each node that still runs a program without TLS.
-    plain: BTreeMap<usize, (String, String)>,
     /// Environment variables for nodes that are restarted.
     pub environment: Vec<(&'static str, &'static str)>,
 }
@@ -205,18 +201,13 @@ impl Cluster {
             .args(arguments)
             .env("UNIBODY_NODE", self.home(node))
             .stdin(Stdio::null());
-        if let Some((address, token)) = self.plain.get(&node) {
-            command.env("UNIBODY_API", address).env("UNIBODY_TOKEN", token);
-        }
         command
     }
 
     /// The address and the token of a node's API.
     fn api(&self, node: usize) -> Option<(String, String)> {
-        self.plain.get(&node).cloned().or_else(|| {
-            let token = self.try_run(node, &["node", "token", "--api", "--dir", &self.home(node)]);
-            Some((self.setting(node, "address"), token.ok()?.trim().to_owned()))
-        })
+        let token = self.try_run(node, &["node", "token", "--for-api", "--dir", &self.home(node)]);
+        Some((self.setting(node, "address"), token.ok()?.trim().to_owned()))
     }
 
     /// Runs a command for this node, which has to succeed. Returns its output.
@@ -273,7 +264,7 @@ impl Cluster {
 
     /// Runs a command that uses the API at an address, as on a machine without a node. It has to succeed.
     pub fn far(&self, address: &str, arguments: &[&str]) -> String {
-        let token = self.token(&["--api"]);
+        let token = self.token(&["--for-api"]);
         stdout(
             program()
                 .args(arguments)
@@ -458,14 +449,18 @@ impl Cluster {
 
     /// The same with another program.
     pub fn restart_with(&mut self, node: usize, program: &std::path::Path) {
-        self.plain.remove(&node);
         let mut command = self.daemon(node, program);
         self.nodes[node - 1] = Some(Owned::ready(command.args(["run", "--dir", &self.home(node)])));
     }
 
     /// Starts a node again without waiting, for a node that may be cut off or refused.
     pub fn launch(&mut self, node: usize) {
-        let mut command = self.daemon(node, &program_path());
+self.launch_with(node, &program_path());
+}
+
+/// The same with another program.
+pub fn launch_with(&mut self, node: usize, program: &Path) {
+let mut command = self.daemon(node, program);
         command
             .args(["run", "--dir", &self.home(node)])
             .stdout(Stdio::null());
@@ -520,7 +515,7 @@ impl Cluster {
                     "n{node} ended with {status}"
                 );
                 if Path::new(&self.disk(node)).exists() {
-                    runs(&["disk", "check", &self.disk(node)]);
+                    runs(&["disk", "verify", &self.disk(node)]);
                 }
             }
         }

@@ -83,7 +83,7 @@ impl Cluster {
                 &[
                     "backup",
                     "connect",
-                    "--to",
+                    "--repository",
                     &repository,
                     "--password-file",
                     &password,

@@ -29,13 +29,8 @@ pub struct FullDisk {
 impl FullDisk {
     /// Makes a disk of which `data_bytes` take 91 to 93 %. From 95 % on, a cluster would move replicas away.
     pub fn new(dir: &Path, data_bytes: u64, has_cache: bool) -> Self {
-        Self::formatted_with(&[], dir, data_bytes, has_cache)
-    }
-
-    /// The same with more flags for `disk format`.
-    pub fn formatted_with(flags: &[&str], dir: &Path, data_bytes: u64, has_cache: bool) -> Self {
         let device = LoopDevice::new(dir, (data_bytes / 10 * 11).next_multiple_of(1 << 20), has_cache);
-        runs(&[&["disk", "format", device.path()], flags].concat());
+        runs(&["disk", "format", device.path()]);
         FullDisk { device, data_bytes }
     }
 
@@ -46,7 +41,7 @@ impl FullDisk {
 
     /// Starts a node by itself on core 0, with one volume as large as the data. Also returns the volume's socket.
     pub fn serve(&self, place: &Place) -> (Node, String) {
-        let volume = place.volume("v", &format!("size={},mirror=1", self.data_bytes));
+        let volume = place.volume("v", &format!("size={},copies=1", self.data_bytes));
         let mut command = Command::new("setpriv");
         command
             .args(words("--pdeathsig KILL taskset -c 0"))
@@ -59,7 +54,7 @@ impl FullDisk {
         (node, place.str("v.sock"))
     }
 
-    /// Panics unless the disk is 90 % full, used with direct I/O, and in format 3 with a log. Returns the misses of its cache
+    /// Panics unless the disk is 90 % full, used with direct I/O, and has a log. Returns the misses of its cache
     /// so far, which must not grow during a measurement.
     pub fn check(&self, status: &Value) -> u64 {
         let disk = each(&status["disks"]).find(|disk| disk["name"] == self.device.path());
@@ -82,7 +77,7 @@ impl FullDisk {
             let flags = format!("if={} iflag=direct bs=8K count=1", self.device.path());
             let head = run(Command::new("dd").args(words(&flags))).expect("the disk should be readable");
             let word = |at: usize| u32::from_le_bytes(*head.stdout[at..].first_chunk().unwrap());
-            assert_eq!(word(8), 3, "not in format 3: {disk}");
+            assert!(word(8) >= 3, "in a format without a log: {disk}");
             assert!(word(4096 + 164) > 0, "no log: {disk}");
         }
         number(&disk["counters"]["cache_misses"])

@@ -85,7 +85,7 @@ impl Metered {
         self.run(
             node,
             &format!(
-                "vm create {name} --image {image} --disk {bytes} --no-start --no-cloud-init --network none"
+                "vm create {name} --image {image} --disk-size {bytes} --no-start --cloud-init=off --network none"
             ),
         );
         let status = self.cluster.status(1);
@@ -97,7 +97,7 @@ impl Metered {
 
     /// Creates a volume in two copies on the first node. Returns its socket.
     pub fn create(&self, volume: &str, bytes: u64) -> String {
-        self.run(1, &format!("volume create {volume} --size {bytes} --mirror 2"));
+        self.run(1, &format!("volume create {volume} --size {bytes} --copies 2"));
         self.attach(1, volume)
     }
 
@@ -105,7 +105,7 @@ impl Metered {
     pub fn back_up(&self, node: usize, volume: &str) -> f64 {
         let report = self.run(
             node,
-            &format!("backup run {volume} --volume --to ./{volume} --json"),
+            &format!("backup create {volume} --is-volume --repository ./{volume} --json"),
         );
         serde_json::from_str::<Value>(&report).unwrap()["read"]
             .as_f64()

@@ -120,14 +120,14 @@ impl Cluster {
 
     /// Moves a VM, and returns what the command says. It has to succeed.
     pub fn move_vm(&self, name: &str, to: usize) -> Value {
-        self.json(to, &["vm", "move", name, &format!("--to=n{to}"), PATIENT])
+        self.json(to, &["vm", "migrate", name, &format!("--to=n{to}"), PATIENT])
     }
 
     /// Runs that command in the background, with more flags.
     pub fn begin_move(&self, name: &str, to: usize, flags: &[&str]) -> Child {
         self.begin(
             to,
-            &[&["vm", "move", name, &format!("--to=n{to}"), PATIENT], flags].concat(),
+            &[&["vm", "migrate", name, &format!("--to=n{to}"), PATIENT], flags].concat(),
         )
     }
 

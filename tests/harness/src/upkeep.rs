@@ -63,7 +63,7 @@ impl Upkeep {
         let read_new = read();
         let mut merge = None;
         for night in 1..=nights {
-            nodes.run(1, "snapshot take v night");
+            nodes.run(1, "snapshot create v night");
             run(&change(BLOCKS / 50, night));
             merge = Some(nodes.cost(BLOCKS / 50, || {
                 nodes.run(1, "snapshot delete v night");

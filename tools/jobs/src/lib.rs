@@ -17,6 +17,7 @@ pub mod drill;
 pub mod guest_files;
 mod html;
 pub mod image;
+pub mod initramfs;
 pub mod load;
 mod nbd;
 mod snapshot_reader;
@@ -45,9 +46,5 @@ fn is_installed(program: &str) -> bool {
 
 /// Seconds since 1970 as a local time, to the minute.
 pub fn local_time(seconds: u64) -> String {
-    let time =
-        chrono::DateTime::from_timestamp(seconds.try_into().unwrap_or_default(), 0).unwrap_or_default();
-    time.with_timezone(&chrono::Local)
-        .format("%Y-%m-%d %H:%M")
-        .to_string()
+    unibody_client::text::local_time(seconds, "%Y-%m-%d %H:%M")
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::de::DeserializeOwned;
 use unibody_client::Client;
-use unibody_client::api::{Cause, ClusterStatus, DiskSummary, ErrorCode};
+use unibody_client::api::{ ClusterStatus, DiskSummary, ErrorCode};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{Programs, RestartStatus};
 
@@ -153,12 +153,8 @@ impl Upgrade {
         let all = || status.nodes.iter().map(|node| node.name.clone()).collect();
         let (mut due, mut installed) = (BTreeMap::new(), BTreeMap::new());
         for node in self.node.clone().map_or_else(all, |node| vec![node]) {
-            let programs: Programs = ask(client, &node, &LocalRequest::Programs).map_err(|error| match Cause::of(&error) {
-                Some(Cause::UnknownRequest) => {
-                    anyhow!("node {node} runs a version that can not restart in place: use `systemctl restart unibody` there this once")
-                }
-                _ => error.context(format!("node {node} can not be upgraded")),
-            })?;
+            let programs: Programs = ask(client, &node, &LocalRequest::Programs)
+                .with_context(|| format!("node {node} can not be upgraded"))?;
             let (other, hash) = installed
                 .entry(programs.architecture)
                 .or_insert((node.clone(), programs.installed.clone()));

@@ -354,8 +354,6 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
             });
             whole.for_each(|stream| stream.report.sample(now - sampled));
             sampled = now;
-        }
-        if bar.due(now) {
             match streams.iter().filter_map(|stream| stream.until).max() {
                 Some(end) => bar.show((now - start).as_millis() as u64, (end - start).as_millis() as u64),
                 None => bar.show(all.min(lanes.iter().map(|lane| lane.moved).sum()), all),

@@ -30,10 +30,8 @@ enum AlertCommand {
     #[command(alias = "ls")]
     List,
     /// Create a receiver, or replace it.
-    #[command(alias = "add")]
     Create(Box<ReceiverArgs>),
     /// Delete a receiver.
-    #[command(alias = "remove")]
     Delete {
         /// Its name.
         name: String,
@@ -51,12 +49,6 @@ enum AlertCommand {
         #[arg(long)]
         off: bool,
     },
-    /// Set how long a condition must last before it is sent.
-    #[command(hide = true)]
-    Delay {
-        /// 1 to 3600.
-        seconds: u32,
-    },
 }
 
 #[derive(Args)]
@@ -70,7 +62,7 @@ struct ReceiverArgs {
     #[arg(long, group = "channel", requires_all = ["from", "server"], value_name = "ADDRESS")]
     mail: Option<String>,
     /// The sender's address.
-    #[arg(long = "sender", alias = "from", group = "smtp", value_name = "ADDRESS")]
+    #[arg(long = "sender", group = "smtp", value_name = "ADDRESS")]
     from: Option<String>,
     /// The mail server: smtp://HOST:PORT or smtps://HOST:PORT.
     #[arg(long, value_name = "URL", group = "smtp")]
@@ -91,7 +83,7 @@ struct ReceiverArgs {
     #[arg(long, value_name = "URL", group = "channel")]
     webhook: Option<String>,
     /// The JSON that the webhook expects [default: by its host].
-    #[arg(long = "webhook-format", alias = "format", value_name = "json|teams|slack|discord", conflicts_with_all = ["mail", "heartbeat"], value_parser = flags::variant::<WebhookFormat>)]
+    #[arg(long = "webhook-format", value_name = "json|teams|slack|discord", conflicts_with_all = ["mail", "heartbeat"], value_parser = flags::variant::<WebhookFormat>)]
     format: Option<WebhookFormat>,
     /// A file whose first line is the key with which that JSON is signed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["mail", "heartbeat"])]
@@ -176,10 +168,6 @@ pub(crate) fn run(args: AlertArgs, out: Out) -> Result<ExitCode> {
         AlertCommand::Acknowledge { key, off } => {
             client.acknowledge(key.clone(), !off)?;
             out.done("", &json!({ "key": key, "acknowledged": !off }))?;
-        }
-        AlertCommand::Delay { seconds } => {
-            client.set_alert_delay(seconds)?;
-            out.done("", &json!({ "delay": seconds }))?;
         }
     }
     Ok(ExitCode::SUCCESS)

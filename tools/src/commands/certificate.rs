@@ -41,7 +41,6 @@ enum CertificateCommand {
         passphrase_file: Option<PathBuf>,
     },
     /// Delete your own certificate.
-    #[command(alias = "remove")]
     Delete,
     /// Create a new web authority for the current nodes. Users have to install it again.
     Renew,

@@ -51,18 +51,6 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Show or change what is open to users and tokens with the role operator. Each flag replaces its list; '' empties it.
-    #[command(hide = true)]
-    Operators {
-        /// Hosts without a public address from which they may import images, each as HOST or HOST:PORT.
-        #[arg(long, value_name = "A,B", value_delimiter = ',')]
-        import_hosts: Option<Vec<String>>,
-        /// The bridged networks to which they may connect VMs.
-        #[arg(long, value_name = "A,B", value_delimiter = ',')]
-        networks: Option<Vec<String>>,
-        #[command(flatten)]
-        node: NodeArgs,
-    },
     /// Replace the cluster's secret. All tokens, logins and invitations are revoked; running backups and open consoles are aborted. Guests keep running.
     Rotate {
         /// Rotate even if tasks are unfinished or nodes are unreachable. Those nodes trust the old secret until they have caught up.
@@ -137,14 +125,6 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
             }
             show(&client, out)
         }
-        ClusterCommand::Operators {
-            import_hosts,
-            networks,
-            node,
-        } => {
-            let rights = operators(&node.cluster()?, import_hosts, networks)?;
-            out.done(&rights_text("", &rights), &json!(rights))
-        }
         ClusterCommand::Rotate { force, node } => super::rotate::run(&node.cluster()?, force, out),
         ClusterCommand::Shutdown(args) => super::shutdown::run(&args, out),
         ClusterCommand::Resume { node } => {
@@ -166,15 +146,12 @@ pub(crate) fn run(command: ClusterCommand, out: Out) -> Result<()> {
 fn show(client: &Client, out: Out) -> Result<()> {
     let mut settings = json!(client.settings()?);
     let mut text = format!("vm-timeout: {} s", settings["vm_timeout"]);
-    // An older node has no balancer, and no codes.
-    if let Ok(advice) = client.advice() {
-        settings["balance"] = json!(advice.balance);
-        text += &format!("\nbalance: {}", settings["balance"].as_str().unwrap_or_default());
-    }
-    if let Ok(code) = client.default_code() {
-        settings["code"] = json!(code);
-        text += &format!("\ncode: {code}");
-    }
+    let (advice, code) = (client.advice()?, client.default_code()?);
+    settings["balance"] = json!(advice.balance);
+    text += &format!("\nbalance: {}", settings["balance"].as_str().unwrap_or_default());
+    settings["code"] = json!(code);
+    text += &format!("\ncode: {code}");
+    // A node of release 0.5.0 has no such settings.
     if let Ok(Storage {
         settings: storage,
         new_copies,
@@ -200,7 +177,7 @@ fn show(client: &Client, out: Out) -> Result<()> {
     }
     if let Ok(rights) = client.operator_rights() {
         settings["operators"] = json!(rights);
-        text += &format!("\n{}", rights_text("operator-", &rights));
+        text += &format!("\n{}", rights_text(&rights));
     }
     out.done(&text, &settings)
 }
@@ -229,7 +206,7 @@ fn operators(
     Ok(new)
 }
 
-fn rights_text(prefix: &str, rights: &OperatorRights) -> String {
+fn rights_text(rights: &OperatorRights) -> String {
     let [hosts, networks] = [&rights.import_hosts, &rights.networks].map(|list| {
         if list.is_empty() {
             "none".into()
@@ -237,7 +214,7 @@ fn rights_text(prefix: &str, rights: &OperatorRights) -> String {
             list.join(",")
         }
     });
-    format!("{prefix}import-hosts: {hosts}\n{prefix}networks: {networks}")
+    format!("operator-import-hosts: {hosts}\noperator-networks: {networks}")
 }
 
 fn advice_text(advice: &Advice) -> String {

@@ -7,7 +7,6 @@ use unibody_client::Client;
 use unibody_client::tasks::Work;
 use unibody_jobs::Caller;
 use unibody_jobs::task::{Files, Remote};
-use unibody_state::FORMAT_WITH_USERS;
 
 use crate::flags::node::NodeArgs;
 use crate::output::Out;
@@ -25,14 +24,10 @@ impl DetachArgs {
         if self.detach {
             return node.cluster().context("--detach").map(Some);
         }
-        let has_tasks = |client: &Client| {
-            client
-                .status()
-                .is_ok_and(|status| status.format >= FORMAT_WITH_USERS)
-        };
+        // If the node does not answer, a job that only needs a repository can still run here.
         Ok(node
             .far()
-            .filter(|client| self.is_bound(client) || has_tasks(client)))
+            .filter(|client| self.is_bound(client) || client.status().is_ok()))
     }
 
     /// Whether the command must be a task even if this machine could do its work.

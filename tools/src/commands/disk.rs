@@ -25,7 +25,6 @@ pub(crate) enum DiskCommand {
     /// Format files or block devices as disks, side by side. One that has any data is refused, unless --force is given.
     Format(super::format::FormatArgs),
     /// Verify all data on a disk that no node is using. Exit status: 0 clean, 1 damaged, 2 unusable.
-    #[command(alias = "check")]
     Verify {
         /// The file or block device.
         path: PathBuf,
@@ -126,7 +125,7 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
     /// Format it first, on its node. Refused if it has any data.
-    #[arg(long = "format-first", alias = "format")]
+    #[arg(long = "format-first")]
     format: bool,
     /// With --format-first: create a file of this size.
     #[arg(long, value_parser = parse_size, requires = "format")]

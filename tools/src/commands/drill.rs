@@ -39,7 +39,6 @@ fn kind() -> impl TypedValueParser<Value = Rehearsed> {
         ("network", "A node stops answering"),
         ("vmm", "A VM is swapped between VMMs, which are compared"),
         ("migrate", "A VM is live-migrated to each other node and back"),
-        ("move", ""),
         (
             "rescue",
             "All nodes lose their directories, and are rescued. Only with --demo",
@@ -93,19 +92,19 @@ pub(crate) struct DrillArgs {
     accept_one_copy: bool,
     /// A fio job file with one job. It sets the pattern, size, depth and rate of the requests [default: random reads and writes
     /// of 4 KiB, at half of the full rate].
-    #[arg(long = "job", alias = "load", value_name = "FILE")]
+    #[arg(long = "job", value_name = "FILE")]
     load: Option<PathBuf>,
     /// The size of the drill's volume [default: a tenth of the free space, up to 16G; 1G with --demo].
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
     /// The number of its copies.
-    #[arg(long = "copies", alias = "mirror", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=3), value_name = "N")]
+    #[arg(long = "copies", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=3), value_name = "N")]
     mirror: u32,
     /// Its erasure code: 2+1, 4+1 or 4+2. With --demo there is one node more than the code needs.
     #[arg(long, conflicts_with = "mirror")]
     code: Option<Scheme>,
     /// The time of load before the failure, and after it [default: 30s; 5s with --demo].
-    #[arg(long = "runtime", alias = "seconds", value_parser = crate::flags::time::seconds_in(1..=3600), value_name = "TIME")]
+    #[arg(long = "runtime", value_parser = crate::flags::time::seconds_in(1..=3600), value_name = "TIME")]
     seconds: Option<u64>,
     /// The victim returns after this time and gets what it missed, instead of being rebuilt elsewhere.
     #[arg(long, value_parser = crate::flags::time::seconds_in(0..=3600), value_name = "TIME")]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use chrono::{DateTime, Local};
 use clap::Args;
 use unibody_client::api::EventRecord;
 
@@ -60,10 +59,7 @@ pub(crate) fn run(args: &EventsArgs, out: Out) -> Result<()> {
 
 /// An event with its local time.
 fn line(event: &EventRecord) -> String {
-    let time = i64::try_from(event.time)
-        .ok()
-        .and_then(DateTime::from_timestamp_secs);
-    let time = time.unwrap_or_default().with_timezone(&Local).format("%F %T");
+    let time = unibody_client::text::local_time(event.time, "%F %T");
     let by = if event.user.is_empty() {
         String::new()
     } else {

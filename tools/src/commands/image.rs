@@ -38,7 +38,7 @@ enum ImageCommand {
         #[arg(long)]
         force: bool,
         /// Number of copies of the image and of its clones, 1 to 3 [default: see `cluster show`].
-        #[arg(long = "copies", alias = "mirror", value_name = "N")]
+        #[arg(long = "copies", value_name = "N")]
         mirror: Option<u32>,
         #[command(flatten)]
         detach: DetachArgs,

@@ -33,7 +33,7 @@ pub(crate) struct VmLimitArgs {
     #[arg(long, value_name = "CORES", group = "rate", value_parser = parse_cpu)]
     cpu: Option<u32>,
     /// Maximum traffic of each NIC in each direction: bytes per second as in 10M, or bits as in 100Mbit. 0 removes this limit.
-    #[arg(long = "traffic", alias = "network", value_name = "RATE", group = "rate", value_parser = parse_traffic)]
+    #[arg(long = "traffic", value_name = "RATE", group = "rate", value_parser = parse_traffic)]
     network: Option<u64>,
 }
 

@@ -28,7 +28,7 @@ enum NetworkCommand {
         /// The name of the network.
         name: String,
         /// The interface or bridge of the nodes. Repeat it as NODE:INTERFACE for each node that has another one.
-        #[arg(long = "interface", alias = "on", conflicts_with_all = ["subnet", "port", "mtu"], value_name = "[NODE:]INTERFACE")]
+        #[arg(long = "interface", conflicts_with_all = ["subnet", "port", "mtu"], value_name = "[NODE:]INTERFACE")]
         on: Vec<String>,
         /// Tag the frames on the interface with this VLAN, 1 to 4094.
         #[arg(long, requires = "on", value_name = "ID")]
@@ -47,7 +47,6 @@ enum NetworkCommand {
     List,
     /// Change a network.
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
-    #[command(alias = "edit")]
     Set {
         /// The name of the network.
         name: String,
@@ -58,12 +57,7 @@ enum NetworkCommand {
         #[arg(long, group = "change")]
         mtu: Option<u16>,
         /// The interface of a bridged network on one node. Can be repeated.
-        #[arg(
-            long = "interface",
-            alias = "on",
-            group = "change",
-            value_name = "[NODE:]INTERFACE"
-        )]
+        #[arg(long = "interface", group = "change", value_name = "[NODE:]INTERFACE")]
         on: Vec<String>,
         /// Whether a guest is bound to its own MAC, and to its addresses where the cluster knows them. Turn it off for guests that route.
         #[arg(long, group = "change", value_parser = ["on", "off"], conflicts_with_all = ["subnet", "mtu", "on"])]

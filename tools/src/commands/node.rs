@@ -41,7 +41,13 @@ pub(super) const OUT_AFTER_SECONDS: u64 = 1800;
 pub(super) const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/unibody.service";
 
 fn first_run(start: Start, setup_only: bool) -> Run {
-Run { start, setup_only, shutdown_seconds: SHUTDOWN_SECONDS, is_in_place: false, upgrade_without: Vec::new() }
+    Run {
+        start,
+        setup_only,
+        shutdown_seconds: SHUTDOWN_SECONDS,
+        is_in_place: false,
+        upgrade_without: Vec::new(),
+    }
 }
 
 #[derive(Subcommand)]
@@ -75,7 +81,12 @@ pub(crate) enum NodeCommand {
         #[arg(value_parser = crate::flags::time::seconds_in(0..=SECONDS_MAX))]
         shutdown_timeout: u64,
         /// In an upgrade from a release before 0.5.0: do not wait for these nodes, which are lost. The upgrade cannot be undone then.
-        #[arg(long, value_name = "NODE", env = "UNIBODY_UPGRADE_WITHOUT", value_delimiter = ',')]
+        #[arg(
+            long,
+            value_name = "NODE",
+            env = "UNIBODY_UPGRADE_WITHOUT",
+            value_delimiter = ','
+        )]
         upgrade_without: Vec<String>,
         /// Take over from the last process, which has left its exports in the standard input.
         #[arg(long, hide = true)]
@@ -96,14 +107,11 @@ pub(crate) enum NodeCommand {
     /// Print a token for new nodes. Until it expires, it gives full access to the cluster.
     Token {
         /// Print the API token instead, which is for users and programs.
-        #[arg(long = "for-api", alias = "api")]
+        #[arg(long = "for-api")]
         api: bool,
         /// The join token expires after this time, such as 30m [default: 24h].
-        #[arg(long = "for", value_name = "TIME", value_parser = crate::flags::time::parse_seconds, conflicts_with_all = ["api", "hours"])]
+        #[arg(long = "for", value_name = "TIME", value_parser = crate::flags::time::parse_seconds, conflicts_with = "api")]
         seconds: Option<u32>,
-        #[arg(long, hide = true, default_value_t = JOIN_TOKEN_HOURS, conflicts_with = "api")]
-        #[arg(value_parser = clap::value_parser!(u64).range(1..=876_000))]
-        hours: u64,
         /// The node's directory [default: UNIBODY_NODE, or the first of ./node and /var/lib/unibody that has a node].
         #[arg(long, default_value = named_dir(), hide_default_value = true)]
         dir: PathBuf,
@@ -441,12 +449,18 @@ pub(crate) fn run(command: NodeCommand, out: Out) -> Result<()> {
             dir,
             shutdown_timeout,
             in_place,
-upgrade_without,
-..
-} => {
+            upgrade_without,
+            ..
+        } => {
             let config = NodeConfig::load(&dir)?;
-            let run = Run { start: Start::Resume(config.seeds), setup_only: false, shutdown_seconds: shutdown_timeout, is_in_place: in_place, upgrade_without };
-run_node(&dir, &run, out)
+            let run = Run {
+                start: Start::Resume(config.seeds),
+                setup_only: false,
+                shutdown_seconds: shutdown_timeout,
+                is_in_place: in_place,
+                upgrade_without,
+            };
+            run_node(&dir, &run, out)
         }
         NodeCommand::Upgrade { name, node } => {
             let client = node.cluster()?;
@@ -454,17 +468,12 @@ run_node(&dir, &run, out)
             super::upgrade::run(&client, Some(name), u64::MAX, out)
         }
         NodeCommand::Formats => Out { json: true }.done("", &json!(Formats::own())),
-        NodeCommand::Token {
-            api,
-            seconds,
-            hours,
-            dir,
-        } => {
+        NodeCommand::Token { api, seconds, dir } => {
             let config = NodeConfig::load(&dir)?;
             let token = match api {
                 true => config.api_token(&dir),
                 false => {
-                    let seconds = seconds.map_or(hours * 3600, u64::from);
+                    let seconds = seconds.map_or(JOIN_TOKEN_HOURS * 3600, u64::from);
                     JoinToken::lasting(&config.keyring(&dir), seconds, vec![config.address]).to_string()
                 }
             };

@@ -51,20 +51,6 @@ pub(crate) enum HostingCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Show or change the memory that VMs may use on a node.
-    #[command(hide = true)]
-    Memory {
-        /// Its name.
-        name: String,
-        /// The new amount, as in 48G.
-        #[arg(value_parser = parse_size, value_name = "SIZE")]
-        memory: Option<u64>,
-        /// Use the amount in the node's node.json again.
-        #[arg(long, conflicts_with = "memory")]
-        reset: bool,
-        #[command(flatten)]
-        node: NodeArgs,
-    },
     /// Let other nodes start the VMs of a node whose machine is off, also those that the cluster does not fail over itself.
     ///
     /// Switch the machine off first. A VM that still runs there keeps answering on the network alongside the new instance.
@@ -120,27 +106,8 @@ pub(crate) fn run(command: HostingCommand, out: Out) -> Result<()> {
             )
         }
         HostingCommand::Set { name, memory, node } => {
-            let reset = memory.is_none();
-            run(
-                HostingCommand::Memory {
-                    name,
-                    memory,
-                    reset,
-                    node,
-                },
-                out,
-            )
-        }
-        HostingCommand::Memory {
-            name,
-            memory,
-            reset,
-            node,
-        } => {
             let client = node.cluster()?;
-            if reset || memory.is_some() {
-                client.set_memory(&name, memory)?;
-            }
+            client.set_memory(&name, memory)?;
             let status = client.status()?;
             let node = find_node(&status, &name)?;
             let (memory, free) = (node.memory, node.memory_free);

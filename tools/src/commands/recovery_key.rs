@@ -60,14 +60,7 @@ pub(crate) fn run(KeyArgs { confirm, force, node }: &KeyArgs, out: Out) -> Resul
             &json!({ "fingerprint": end }),
         );
     }
-    // A node of version 0.4.0 cannot hold a key back, and changes to it at once.
-    let (new, is_held) = match export(None) {
-        Err(why) if Cause::of(&why) == Some(Cause::UnknownRequest) => {
-            let (force, rest) = (*force, KeyExport::default());
-            (target.export_key(KeyExport { force, ..rest })?, false)
-        }
-        new => (new?, true),
-    };
+    let new = export(None)?;
     eprintln!(
         "unibody: keep this key outside of the cluster. With a data disk it opens all data and secrets"
     );
@@ -75,12 +68,8 @@ pub(crate) fn run(KeyArgs { confirm, force, node }: &KeyArgs, out: Out) -> Resul
         true => serde_json::to_string_pretty(&new)?,
         false => new.key.0.clone(),
     };
-    let is_stored = print(&line).context(match is_held {
-        true => "the key can not be written, so nothing was changed",
-        false => "the key can not be written, and this node's version already uses it: export it again now",
-    })?;
+    let is_stored = print(&line).context("the key can not be written, so nothing was changed")?;
     match new.replaces {
-        _ if !is_held => Ok(()),
         Some(old)
             if !is_stored
                 && !output::confirm(&format!(

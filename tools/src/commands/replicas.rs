@@ -25,12 +25,12 @@ pub(crate) struct SetArgs {
     /// The volume or image.
     name: String,
     /// Number of copies of all data, 1 to 3. New copies are filled in the background, while guests keep running.
-    #[arg(long = "copies", alias = "mirror", value_parser = clap::value_parser!(u32).range(1..=i64::from(MIRROR_MAX)), value_name = "N")]
+    #[arg(long = "copies", value_parser = clap::value_parser!(u32).range(1..=i64::from(MIRROR_MAX)), value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,
     /// Treat the name as a VM: change all of its volumes.
-    #[arg(long = "is-vm", alias = "vm")]
+    #[arg(long = "is-vm")]
     vm: bool,
     #[command(flatten)]
     node: NodeArgs,

@@ -20,7 +20,7 @@ pub(crate) struct SnapshotArgs {
     #[command(flatten)]
     node: NodeArgs,
     /// Treat the name as a volume, even if there is a VM with this name.
-    #[arg(long = "is-volume", alias = "volume", global = true)]
+    #[arg(long = "is-volume", global = true)]
     volume: bool,
     #[command(subcommand)]
     command: SnapshotCommand,
@@ -29,7 +29,6 @@ pub(crate) struct SnapshotArgs {
 #[derive(Subcommand)]
 enum SnapshotCommand {
     /// Create a snapshot of a volume, or of all disks of a VM at one instant. The guest keeps running.
-    #[command(alias = "take")]
     Create {
         /// The VM or volume.
         name: String,
@@ -101,8 +100,8 @@ pub(crate) fn run(args: SnapshotArgs, out: Out) -> Result<()> {
             snapshot,
             seconds,
         } => {
-            let snapshot =
-                snapshot.unwrap_or_else(|| chrono::Local::now().format("%Y-%m-%d-%H%M%S").to_string());
+            let snapshot = snapshot
+                .unwrap_or_else(|| jiff::ZonedDateTime::now().strftime("%Y-%m-%d-%H%M%S").to_string());
             target.take_snapshot(kind, &name, &snapshot, seconds)?;
             out.done(&snapshot, &json!({ "of": name, "snapshot": snapshot }))
         }

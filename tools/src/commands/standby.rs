@@ -52,7 +52,7 @@ enum StandbyCommand {
         #[command(flatten)]
         following: Following,
         /// Number of copies of new volumes, 1 to 3 [default: as at the other site].
-        #[arg(long = "copies", alias = "mirror", value_name = "N")]
+        #[arg(long = "copies", value_name = "N")]
         mirror: Option<u32>,
         /// Make this site's stopped VM of that name the standby. A snapshot keeps its disks. For a standby: follow another branch.
         #[arg(long)]
@@ -71,10 +71,10 @@ enum StandbyCommand {
         #[command(flatten)]
         vm: Subject,
         /// The name of the clone [default: NAME-test].
-        #[arg(long = "name", alias = "as", value_name = "NAME")]
+        #[arg(long = "name", value_name = "NAME")]
         clone: Option<String>,
         /// Keep the NICs in the network OLD, and connect them to NEW. Can be repeated.
-        #[arg(long = "map-network", alias = "network", value_name = "OLD=NEW", value_parser = pair)]
+        #[arg(long = "map-network", value_name = "OLD=NEW", value_parser = pair)]
         networks: Vec<(String, String)>,
     },
     /// Begin a planned failover, at the site where the VM runs: shut it down, back it up, and make it a standby.
@@ -98,11 +98,10 @@ enum StandbyCommand {
         #[arg(long)]
         force: bool,
         /// Connect the NICs in the network OLD to NEW. Can be repeated.
-        #[arg(long = "map-network", alias = "network", value_name = "OLD=NEW", value_parser = pair)]
+        #[arg(long = "map-network", value_name = "OLD=NEW", value_parser = pair)]
         networks: Vec<(String, String)>,
     },
     /// Stop following, or take back a handover. The volumes stay, with the last backup that was applied.
-    #[command(alias = "remove")]
     Delete {
         #[command(flatten)]
         vm: Subject,

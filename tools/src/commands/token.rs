@@ -25,7 +25,6 @@ pub(crate) struct TokenArgs {
 enum TokenCommand {
     /// Create a token for UNIBODY_TOKEN, and print it. It cannot be shown again. It ends when the user who makes it is
     /// deleted, reset or demoted.
-    #[command(alias = "add")]
     Create {
         /// Its name.
         #[arg(value_parser = flags::name)]
@@ -36,14 +35,11 @@ enum TokenCommand {
         /// It expires after this time, such as 90d [default: never].
         #[arg(long = "for", value_name = "TIME", value_parser = flags::time::parse_seconds)]
         seconds: Option<u32>,
-        #[arg(long, hide = true, conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=36_500))]
-        days: Option<u64>,
     },
     /// List the named tokens.
     #[command(alias = "ls")]
     List,
     /// Delete a token. Its tasks are cancelled.
-    #[command(alias = "remove")]
     Delete {
         /// Its name.
         name: String,
@@ -53,18 +49,12 @@ enum TokenCommand {
 pub(crate) fn run(args: TokenArgs, out: Out) -> Result<()> {
     let client = args.node.cluster()?;
     match args.command {
-        TokenCommand::Create {
-            name,
-            role,
-            seconds,
-            days,
-        } => {
+        TokenCommand::Create { name, role, seconds } => {
             let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
             let new = TokenSummary {
                 name,
                 role,
-                until: (days.map(|days| days * 86_400).or(seconds.map(u64::from)))
-                    .map(|seconds| now + seconds),
+                until: seconds.map(|seconds| now + u64::from(seconds)),
                 maker: None,
             };
             let token = client.add_token(&new)?.token.0;

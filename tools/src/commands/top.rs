@@ -77,19 +77,19 @@ struct Io {
 }
 
 pub(crate) fn run(args: &TopArgs, out: Out) -> Result<()> {
-    const OLDER: &str = "the load can not be read (a node of an older version does not report it)";
+    const UNREAD: &str = "the load can not be read";
     let target = args.node.target()?;
     if args.disks {
         return watch(
             args,
             out,
-            || target.waits(&[]).context(OLDER),
+            || target.waits(&[]).context(UNREAD),
             Hardware::between,
             Hardware::text,
         );
     }
     let read = || match &target {
-        Target::Cluster(client) => client.usage().context(OLDER),
+        Target::Cluster(client) => client.usage().context(UNREAD),
         Target::Alone(control) => usage_of_this_machine(control),
     };
     watch(args, out, read, Load::between, Load::text)

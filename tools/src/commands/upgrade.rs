@@ -1,4 +1,4 @@
-//! `unibody cluster upgrade` and `unibody node restart`.
+//! `unibody cluster upgrade` and `unibody node upgrade`.
 
 use anyhow::Result;
 use serde_json::json;

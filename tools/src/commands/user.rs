@@ -23,7 +23,6 @@ pub(crate) struct UserArgs {
 #[derive(Subcommand)]
 enum UserCommand {
     /// Create a user, and print the link with which they set their password.
-    #[command(alias = "add")]
     Create(WithRole),
     /// List the users.
     #[command(alias = "ls")]
@@ -36,7 +35,6 @@ enum UserCommand {
         name: String,
     },
     /// Delete a user. Their sessions and tokens are revoked, and their tasks are cancelled.
-    #[command(alias = "remove")]
     Delete {
         /// Their name.
         name: String,

@@ -143,7 +143,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
     queues: Option<u16>,
     /// Refuse writes.
-    #[arg(long, alias = "readonly")]
+    #[arg(long)]
     read_only: bool,
 }
 
@@ -175,7 +175,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, requires = "from")]
     force: bool,
     /// Number of copies of all data, 1 to 3 [default: see `cluster show`].
-    #[arg(long = "copies", alias = "mirror", value_name = "N")]
+    #[arg(long = "copies", value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,

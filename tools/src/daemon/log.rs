@@ -10,7 +10,6 @@ use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
@@ -18,7 +17,9 @@ use clap::Args;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Metadata, Subscriber, span};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 /// The common prefix of Unibody's module names.
 const OURS: &str = "unibody";
@@ -32,45 +33,29 @@ const THINGS_MAX: usize = 4096;
 pub(crate) struct LogArgs {
     /// What to log: error, warn, info, debug or trace, also by module, as in `info,unibody_control::raft=debug`. Each
     /// line then ends with its level, module and fields [default: info, without them].
-    #[arg(long, value_name = "LEVEL", env = "UNIBODY_LOG")]
-    log: Option<Filter>,
+    #[arg(long, value_name = "LEVEL", env = "UNIBODY_LOG", value_parser = parse_filter)]
+    log: Option<Targets>,
 }
 
-/// Log levels by module name prefix. The longest matching prefix wins.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Filter(Vec<(String, LevelFilter)>);
-
-impl Default for Filter {
-    fn default() -> Self {
-        Filter(vec![(OURS.into(), LevelFilter::INFO)])
-    }
+fn default_filter() -> Targets {
+    Targets::new().with_target(OURS, LevelFilter::INFO)
 }
 
-impl FromStr for Filter {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut filter = Filter::default();
-        // An empty variable counts as one that is not set.
-        for part in text.split(',').filter(|part| !part.is_empty()) {
-            let (module, level) = part.split_once('=').unwrap_or((OURS, part));
-            let known = level.parse().ok().filter(|_| !level.is_empty());
-            let known = known.ok_or_else(|| {
-                format!("{level:?} is not a log level: use error, warn, info, debug, trace or off, or MODULE=LEVEL")
-            })?;
-            filter.0.push((module.into(), known));
-        }
-        Ok(filter)
+/// A level alone is for our own modules. The library's parser would take a mistyped level for the name of a module.
+fn parse_filter(text: &str) -> Result<Targets, String> {
+    let mut filter = default_filter();
+    // An empty variable counts as one that is not set.
+    for part in text.split(',').filter(|part| !part.is_empty()) {
+        let (module, level) = part.split_once('=').unwrap_or((OURS, part));
+        let known: Option<LevelFilter> = level.parse().ok().filter(|_| !level.is_empty());
+        let known = known.ok_or_else(|| {
+            format!(
+                "{level:?} is not a log level: use error, warn, info, debug, trace or off, or MODULE=LEVEL"
+            )
+        })?;
+        filter = filter.with_target(module, known);
     }
-}
-
-impl Filter {
-    fn level(&self, module: &str) -> LevelFilter {
-        let fits = self.0.iter().filter(|(begin, _)| module.starts_with(begin));
-        // Among equally long prefixes, the last one wins.
-        let best = fits.max_by_key(|(begin, _)| begin.len());
-        best.map_or(LevelFilter::OFF, |(_, level)| *level)
-    }
+    Ok(filter)
 }
 
 /// A token bucket for one call site and object: the lines still allowed, and the lines suppressed since the last one
@@ -106,7 +91,6 @@ impl Allowance {
 
 /// Writes events as lines to `output`.
 struct Log<W> {
-    filter: Filter,
     /// Lines end with level, module and fields.
     detailed: bool,
     /// Lines begin with a syslog priority for journald.
@@ -133,10 +117,9 @@ impl<W> Log<W> {
 pub(crate) fn start(args: &LogArgs) {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stderr = std::io::stderr().as_fd().try_clone_to_owned().map(File::from);
-    let filter = args.log.clone().unwrap_or_default();
+    let filter = args.log.clone().unwrap_or_else(default_filter);
     let log = Log {
-        detailed: filter != Filter::default(),
-        filter,
+        detailed: filter != default_filter(),
         prioritized: stderr.is_ok_and(|stderr| is_stream(&stream, &stderr)),
         allowances: Mutex::default(),
         output: |line: &str| {
@@ -144,7 +127,8 @@ pub(crate) fn start(args: &LogArgs) {
             std::io::stderr().write_all(line.as_bytes()).ok();
         },
     };
-    tracing::subscriber::set_global_default(log).expect("logging should be started only once");
+    let subscriber = tracing_subscriber::registry().with(filter).with(log);
+    tracing::subscriber::set_global_default(subscriber).expect("logging should be started only once");
 }
 
 /// Whether a file is the one that systemd names in `JOURNAL_STREAM`, as DEVICE:INODE.
@@ -153,16 +137,8 @@ fn is_stream(stream: &str, file: &File) -> bool {
         .is_ok_and(|meta| stream == format!("{}:{}", meta.dev(), meta.ino()))
 }
 
-impl<W: Fn(&str) + Send + Sync + 'static> Subscriber for Log<W> {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= self.filter.level(metadata.target())
-    }
-
-    fn max_level_hint(&self) -> Option<LevelFilter> {
-        self.filter.0.iter().map(|(_, level)| *level).max()
-    }
-
-    fn event(&self, event: &Event<'_>) {
+impl<S: Subscriber, W: Fn(&str) + 'static> Layer<S> for Log<W> {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         let mut text = Text::default();
         event.record(&mut text);
@@ -192,15 +168,6 @@ impl<W: Fn(&str) + Send + Sync + 'static> Subscriber for Log<W> {
         line.push('\n');
         (self.output)(&line);
     }
-
-    // Spans are never enabled.
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
 }
 
 /// The syslog priority for a level.
@@ -246,13 +213,13 @@ mod tests {
         let lines = Arc::new(Mutex::new(String::new()));
         let output = Arc::clone(&lines);
         let log = Log {
-            filter: filter.map(|text| text.parse().unwrap()).unwrap_or_default(),
             detailed: filter.is_some(),
             prioritized,
             allowances: Mutex::default(),
             output: move |line: &str| output.lock().unwrap().push_str(line),
         };
-        tracing::subscriber::with_default(log, work);
+        let filter = parse_filter(filter.unwrap_or_default()).unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter).with(log), work);
         std::mem::take(&mut *lines.lock().unwrap())
     }
 
@@ -276,9 +243,9 @@ mod tests {
             all.starts_with("unibody: disk d0 is gone [error unibody::daemon::log::tests disk=d0]\n"),
             "{all}"
         );
-        assert_eq!("".parse(), Ok(Filter::default()));
+        assert_eq!(parse_filter(""), Ok(default_filter()));
         for wrong in ["wrn", "info,unibody_control=much", "unibody_control="] {
-            let error = wrong.parse::<Filter>().unwrap_err();
+            let error = parse_filter(wrong).unwrap_err();
             assert!(error.contains("use error, warn"), "{error}");
         }
     }

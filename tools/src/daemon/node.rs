@@ -86,7 +86,13 @@ pub(crate) struct Run {
 
 /// Runs a node until it is stopped.
 pub(crate) fn run_node(dir: &Path, run: &Run, out: Out) -> Result<()> {
-let Run { ref start, setup_only, shutdown_seconds, is_in_place, .. } = *run;
+    let Run {
+        ref start,
+        setup_only,
+        shutdown_seconds,
+        is_in_place,
+        ..
+    } = *run;
     static IS_STOPPING: AtomicBool = AtomicBool::new(false);
     let config = NodeConfig::load(dir)?;
     let dir = whole_path(dir)?;

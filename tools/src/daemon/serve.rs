@@ -192,7 +192,7 @@ fn parse_volume(text: &str) -> Result<VolumeSpec> {
         };
         match key {
             "size" => spec.size = Some(bytes()?),
-            "copies" | "mirror" => spec.mirror = Some(number()?),
+            "copies" => spec.mirror = Some(number()?),
             "code" => spec.layout.code = Some(value.parse().map_err(anyhow::Error::msg)?),
             "class" => spec.layout.class = Some(value.into()),
             "cold-class" => spec.layout.cold_class = Some(value.into()),
@@ -204,7 +204,7 @@ fn parse_volume(text: &str) -> Result<VolumeSpec> {
             "unit" => spec.stripe_unit = Some(bytes()?),
             "socket" => spec.socket = Some(PathBuf::from(value)),
             "queues" => spec.queues = Some(number()?.try_into().context("queues: at most 65535")?),
-            "readonly" | "read-only" if value.is_empty() => spec.read_only = true,
+            "read-only" if value.is_empty() => spec.read_only = true,
             _ => bail!(
                 "{key}: unknown; use size, copies, code, class, cold-class, cold-after, width, unit, socket, queues or read-only"
             ),
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_volume_is_read_from_one_flag() {
-        let spec = parse_volume("bench,size=1G,mirror=2,socket=/run/x.sock,readonly").unwrap();
+        let spec = parse_volume("bench,size=1G,copies=2,socket=/run/x.sock,read-only").unwrap();
         assert_eq!(
             (spec.name.as_str(), spec.size, spec.mirror),
             ("bench", Some(1 << 30), Some(2))
@@ -274,7 +274,7 @@ mod tests {
         assert!(error.contains("sise") && error.contains("use size"), "{error}");
         let twice = parse_volume("bench,size=1G,size=2G").unwrap_err().to_string();
         assert!(twice.contains("size is given twice"), "{twice}");
-        assert!(parse_volume("bench,mirror=two").is_err());
+        assert!(parse_volume("bench,copies=two").is_err());
         assert!(parse_volume("bench,size=1Q").is_err());
     }
 }

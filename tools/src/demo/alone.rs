@@ -34,7 +34,7 @@ impl Node {
             let socket = text(&format!("{name}.sock"));
             arguments.extend([
                 "--volume".to_owned(),
-                format!("{name},size={size},mirror=2,socket={socket}"),
+                format!("{name},size={size},copies=2,socket={socket}"),
             ]);
         }
         let mut process = Process::start(arguments.iter().map(String::as_str), &dir.join("node.log"))?;

@@ -5,7 +5,8 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822;
 
 use super::Finding;
 use crate::flags::node::local_address;
@@ -73,10 +74,10 @@ fn ask(peer: &str, padding: usize) -> io::Result<(Duration, Option<i64>)> {
     }
     let date = head
         .lines()
-        .find_map(|line| DateTime::parse_from_rfc2822(line.strip_prefix("date: ")?).ok());
+        .find_map(|line| rfc2822::parse(line.strip_prefix("date: ")?).ok());
     Ok((
         round_trip,
-        date.map(|date| date.timestamp() - Utc::now().timestamp()),
+        date.map(|date| date.timestamp().as_second() - Timestamp::now().as_second()),
     ))
 }
 

@@ -1,96 +1,40 @@
 //! A progress bar for long commands, on stderr. It is shown only on a terminal, and not with --json.
 
-use std::io::{IsTerminal, Write};
-use std::time::{Duration, Instant};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Out;
 
-/// Width of the bar, characters.
-const WIDTH: u64 = 30;
-/// Shortest time between two updates.
-const PAUSE: Duration = Duration::from_millis(100);
-
 /// A progress bar.
-pub(crate) struct Bar {
-    what: String,
-    seen: bool,
-    drawn: Option<Instant>,
+pub(crate) struct Bar(ProgressBar);
+
+fn style(template: &str) -> ProgressStyle {
+    let style = ProgressStyle::with_template(template).expect("the template should be valid");
+    style.progress_chars("#-")
 }
 
 impl Bar {
     pub(crate) fn new(what: &str, out: Out) -> Self {
-        Bar::on(what, out, std::io::stderr().is_terminal())
+        let target = match out.json {
+            true => ProgressDrawTarget::hidden(),
+            false => ProgressDrawTarget::stderr_with_hz(10),
+        };
+        Bar(ProgressBar::with_draw_target(None, target).with_prefix(what.to_owned()))
     }
 
-    fn on(what: &str, out: Out, terminal: bool) -> Self {
-        Bar {
-            what: what.to_owned(),
-            seen: !out.json && terminal,
-            drawn: None,
-        }
-    }
-
-    /// Whether an update is due. Callers ask first if the progress is expensive to compute.
-    pub(crate) fn due(&self, now: Instant) -> bool {
-        self.seen && self.drawn.is_none_or(|drawn| now.duration_since(drawn) >= PAUSE)
-    }
-
-    /// Shows the progress if an update is due.
+    /// Shows the progress. With a total of zero it shows the bytes that are done.
     pub(crate) fn show(&mut self, done: u64, total: u64) {
-        let now = Instant::now();
-        if self.due(now) {
-            self.drawn = Some(now);
-            let mut to = std::io::stderr().lock();
-            // The work continues if the terminal is gone.
-            write!(to, "\r{}", picture(&self.what, done, total)).ok();
-            to.flush().ok();
-        }
+        self.0.set_style(style(match total == 0 && done > 0 {
+            true => "{prefix} {binary_bytes}",
+            false => "{prefix} [{bar:30}] {percent:>3} %",
+        }));
+        self.0.update(|state| {
+            state.set_len(total.max(1));
+            state.set_pos(done);
+        });
     }
 
     /// Removes the bar.
     pub(crate) fn end(self) {
-        if self.drawn.is_some() {
-            eprint!("\r\x1b[K");
-        }
-    }
-}
-
-fn picture(what: &str, done: u64, total: u64) -> String {
-    if total == 0 && done > 0 {
-        return format!("{what} {:10}", unibody_client::text::size(done));
-    }
-    let part = |of: u64| (u128::from(done.min(total)) * u128::from(of) / u128::from(total.max(1))) as u64;
-    let full = part(WIDTH) as usize;
-    let (full, empty) = ("#".repeat(full), "-".repeat(WIDTH as usize - full));
-    format!("{what} [{full}{empty}] {:3} %", part(100))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_bar_shows_how_much_is_done() {
-        assert_eq!(picture("x", 0, 10), format!("x [{}]   0 %", "-".repeat(30)));
-        assert_eq!(
-            picture("x", 5, 10),
-            format!("x [{}{}]  50 %", "#".repeat(15), "-".repeat(15))
-        );
-        assert_eq!(picture("x", 10, 10), format!("x [{}] 100 %", "#".repeat(30)));
-        assert_eq!(picture("x", 11, 10), picture("x", 10, 10));
-        assert_eq!(
-            picture("x", 0, 0),
-            picture("x", 0, 10),
-            "nothing to do is no error"
-        );
-        assert!(picture("x", u64::MAX, u64::MAX).ends_with("100 %"));
-    }
-
-    #[test]
-    fn a_bar_is_for_a_person_at_a_terminal_and_no_script_sees_it() {
-        let due = |json, terminal| Bar::on("x", Out { json }, terminal).due(Instant::now());
-        assert!(due(false, true));
-        assert!(!due(true, true), "whoever asks for JSON");
-        assert!(!due(false, false), "whoever reads a pipe");
+        self.0.finish_and_clear();
     }
 }

@@ -10,7 +10,7 @@ use unibody_vmm_adapter::VmmKind;
 
 use crate::cluster::wait_until;
 
-const SMALL: [&str; 4] = ["--size", "128M", "--seconds", "2"];
+const SMALL: [&str; 4] = ["--size", "128M", "--runtime", "2"];
 
 /// A load that makes enough writes for a verdict on any machine that passes the other tests.
 fn load(dir: &std::path::Path) -> String {
@@ -63,7 +63,7 @@ pub(super) fn drill(cluster: &Cluster, arguments: &[&str]) -> Command {
         "report",
         "--node-dir",
         &home,
-        "--load",
+        "--job",
         &load(home.as_ref()),
     ]);
     command
@@ -96,7 +96,7 @@ fn run_until(mut command: Command, step: &str) -> Child {
 /// Three nodes, and a filled volume `v` on the first, with its socket.
 fn begin() -> Option<(Cluster, String)> {
     let cluster = Plan::on(Net::new(3)?).start(3, 3);
-    cluster.run(1, &["volume", "create", "v", "--size", "192M", "--mirror", "2"]);
+    cluster.run(1, &["volume", "create", "v", "--size", "192M", "--copies", "2"]);
     let socket = cluster.attach(1, "v");
     stamps(&socket, "--fill", "1", "8M");
     cluster.wait_until_healthy();
@@ -114,6 +114,157 @@ fn wait_until_as_before(cluster: &Cluster) {
 }
 
 #[test]
+fn a_damaged_replica_fails_the_drill() {
+    use std::os::unix::fs::FileExt;
+    let Some((cluster, _)) = begin() else {
+        return;
+    };
+    // The load would find and repair the block, so it is one of `v`, which nobody reads. Its stamp begins with its address.
+    let stamp = [4096u64, 1].map(u64::to_le_bytes).concat();
+    let damage = |node| {
+        let disk = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(cluster.disk(node))
+            .unwrap();
+        let mut first = [0; 16];
+        let at = (0..256 << 20)
+            .step_by(4096)
+            .find(|&at| disk.read_exact_at(&mut first, at).is_ok() && first == *stamp)?;
+        disk.write_all_at(b"rot", at + 100)
+            .and_then(|()| disk.sync_all())
+            .ok()
+    };
+    (1..=3).find_map(damage).unwrap();
+    let (status, certificate) = certify(drill(&cluster, &["disk", "--volume", "v", "--accept-one-copy"]));
+    assert!(
+        status == 1 && verdicts(&certificate).contains(&"replicas fails".into()),
+        "{}",
+        certificate["rows"]
+    );
+    wait_until_as_before(&cluster);
+    cluster.end();
+}
+
+fn demo(arguments: &[&str]) -> (i32, Value) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut command, page) = (program(), dir.path().join("drill.html"));
+    command
+        .arg("drill")
+        .args(arguments)
+        .args(SMALL)
+        .args(["--demo", "--job", &load(dir.path())]);
+    command.arg("--html").arg(&page);
+    let result = certify(command);
+    let page = std::fs::read_to_string(page).unwrap();
+    // The drill of VMMs has a chart of copying only if a poll has met the resync after a kill.
+    let has_all = match (arguments[0], page.matches("<svg").count()) {
+        ("vmm", charts) => charts >= 2 && page.contains("<th>IOPS<th>p99 µs<th>CPU µs"),
+        (_, charts) => charts == 3,
+    };
+    assert!(has_all, "{}", result.1);
+    result
+}
+
+#[test]
+fn the_guest_finds_its_data_after_each_swap() {
+    let is_there = |program| Command::new(program).arg("--version").output().is_ok();
+    let via = if is_there("cloud-hypervisor") {
+        "cloud-hypervisor"
+    } else {
+        "qemu"
+    };
+    if via == "qemu" {
+        eprintln!(
+            "SKIPPED: there is no Cloud Hypervisor, so the drill restarted QEMU instead of swapping it"
+        );
+    }
+    let (status, certificate) = demo(&["vmm", "--via", via]);
+    let expected = [
+        "acknowledged writes holds",
+        "replicas holds",
+        "swap holds",
+        "swap holds",
+        "VMM qemu holds",
+    ];
+    assert!(
+        status == 0 && verdicts(&certificate)[..5] == expected,
+        "{} {}",
+        certificate["rows"],
+        certificate["interrupted"]
+    );
+    let swaps = each(&certificate["outages"]).map(|swap| [&swap["from"], &swap["to"]]);
+    assert!(swaps.eq([["qemu", via], [via, "qemu"]]));
+    for vmm in each(&certificate["vmms"]) {
+        super::vmm_drills::assert_measured(vmm);
+        assert!(
+            vmm["upgrade"] == "goes-on" && vmm["kill"] == "goes-on" && vmm["node_cpu_us"].is_f64(),
+            "{vmm}"
+        );
+    }
+}
+
+pub(crate) fn drill_moves(vmm: VmmKind) {
+    let Some(net) = can_run(vmm).then(|| Net::new(2)).flatten() else {
+        return;
+    };
+    let cluster = Plan::on(net).start(2, 2);
+    cluster.refuses(1, &["drill", "migrate", "--to", "n1"], "to another one");
+    cluster.refuses(
+        1,
+        &["drill", "migrate", "--network", "x"],
+        "there is no network x",
+    );
+    let run = |status, connections| {
+        let (found, certificate) = certify(drill(&cluster, &["migrate", "--vmm", &vmm.to_string()]));
+        let expected = [
+            "acknowledged writes holds",
+            "replicas holds",
+            "guest holds",
+            connections,
+        ];
+        assert_eq!(verdicts(&certificate), expected, "{}", certificate["interrupted"]);
+        assert!(found == status && each(&certificate["moves"]).map(|one| &one["to"]).eq(["n2", "n1"]));
+        cluster.wait(1, "the VMs are deleted", |status| each(&status["vms"]).len() == 0);
+    };
+    run(0, "connections holds");
+    if std::env::var_os("UNIBODY_FULL").is_some() {
+        cluster.net().filter(2, "udp dport 7400 drop");
+        run(1, "connections fails");
+    }
+}
+
+#[test]
+fn moves_under_qemu_are_certified_unless_the_tunnel_is_blocked() {
+    drill_moves(VmmKind::Qemu);
+}
+
+#[test]
+fn a_guest_whose_memory_changes_in_a_move_fails_the_drill() {
+    use std::os::unix::fs::FileExt;
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    let point = cluster.stop_at(1, "switch");
+    let command = drill(&cluster, &["migrate", "--vmm=qemu", "--network=none"]);
+    let drill = std::thread::spawn(|| certify(command));
+    point.wait();
+    let vmm = cluster.vmm(2, &cluster.runtime(2).names().unwrap()[0]).unwrap();
+    // The guest may be between the check and the change of one page.
+    unibody_harness::moves::guest_memory(vmm.pid)
+        .write_all_at(&[1; 8192], 17 << 20)
+        .unwrap();
+    drop(point);
+    let (status, certificate) = drill.join().unwrap();
+    let rows = certificate["rows"].to_string();
+    assert!(status == 1 && rows.contains("its memory was wrong"), "{rows}");
+}
+
+mod slow {
+    use super::*;
+
+#[test]
 fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
     let Some((cluster, socket)) = begin() else {
         return;
@@ -127,7 +278,7 @@ fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
     for (arguments, why) in [
         (&["node", "--volume", "v"][..], "--accept-one-copy"),
         (&["node", "--victim", "n1"], "run it on another node"),
-        (&["node", "--mirror", "3"], "use --back"),
+        (&["node", "--copies", "3"], "use --back"),
         (&["power"], "add --demo"),
     ] {
         let (status, refusal) = certify(drill(&cluster, arguments));
@@ -224,7 +375,7 @@ fn a_drill_is_ended_by_a_disk_that_fails_and_not_by_one_that_has_just_returned()
         each(&status["disks"]).all(|disk| disk["state"] == "online")
     });
     let running = run_until(
-        drill(&cluster, &["node", "--victim=n2", "--back=600", "--mirror=3"]),
+        drill(&cluster, &["node", "--victim=n2", "--back=600", "--copies=3"]),
         "is noticed",
     );
     cluster.run(3, &["disk", "fail", &disk, "--force"]);
@@ -233,59 +384,6 @@ fn a_drill_is_ended_by_a_disk_that_fails_and_not_by_one_that_has_just_returned()
         text.contains(&format!("interrupted: disk {disk} has failed too")),
         "{text}"
     );
-}
-
-#[test]
-fn a_damaged_replica_fails_the_drill() {
-    use std::os::unix::fs::FileExt;
-    let Some((cluster, _)) = begin() else {
-        return;
-    };
-    // The load would find and repair the block, so it is one of `v`, which nobody reads. Its stamp begins with its address.
-    let stamp = [4096u64, 1].map(u64::to_le_bytes).concat();
-    let damage = |node| {
-        let disk = std::fs::File::options()
-            .read(true)
-            .write(true)
-            .open(cluster.disk(node))
-            .unwrap();
-        let mut first = [0; 16];
-        let at = (0..256 << 20)
-            .step_by(4096)
-            .find(|&at| disk.read_exact_at(&mut first, at).is_ok() && first == *stamp)?;
-        disk.write_all_at(b"rot", at + 100)
-            .and_then(|()| disk.sync_all())
-            .ok()
-    };
-    (1..=3).find_map(damage).unwrap();
-    let (status, certificate) = certify(drill(&cluster, &["disk", "--volume", "v", "--accept-one-copy"]));
-    assert!(
-        status == 1 && verdicts(&certificate).contains(&"replicas fails".into()),
-        "{}",
-        certificate["rows"]
-    );
-    wait_until_as_before(&cluster);
-    cluster.end();
-}
-
-fn demo(arguments: &[&str]) -> (i32, Value) {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut command, page) = (program(), dir.path().join("drill.html"));
-    command
-        .arg("drill")
-        .args(arguments)
-        .args(SMALL)
-        .args(["--demo", "--load", &load(dir.path())]);
-    command.arg("--html").arg(&page);
-    let result = certify(command);
-    let page = std::fs::read_to_string(page).unwrap();
-    // The drill of VMMs has a chart of copying only if a poll has met the resync after a kill.
-    let has_all = match (arguments[0], page.matches("<svg").count()) {
-        ("vmm", charts) => charts >= 2 && page.contains("<th>IOPS<th>p99 µs<th>CPU µs"),
-        (_, charts) => charts == 3,
-    };
-    assert!(has_all, "{}", result.1);
-    result
 }
 
 #[test]
@@ -312,94 +410,4 @@ fn the_certificate_of_a_coded_volume_proves_its_parity() {
         certificate["interrupted"]
     );
 }
-
-#[test]
-fn the_guest_finds_its_data_after_each_swap() {
-    let is_there = |program| Command::new(program).arg("--version").output().is_ok();
-    let via = if is_there("cloud-hypervisor") {
-        "cloud-hypervisor"
-    } else {
-        "qemu"
-    };
-    if via == "qemu" {
-        eprintln!(
-            "SKIPPED: there is no Cloud Hypervisor, so the drill restarted QEMU instead of swapping it"
-        );
-    }
-    let (status, certificate) = demo(&["vmm", "--via", via]);
-    let expected = [
-        "acknowledged writes holds",
-        "replicas holds",
-        "swap holds",
-        "swap holds",
-        "VMM qemu holds",
-    ];
-    assert!(
-        status == 0 && verdicts(&certificate)[..5] == expected,
-        "{} {}",
-        certificate["rows"],
-        certificate["interrupted"]
-    );
-    let swaps = each(&certificate["outages"]).map(|swap| [&swap["from"], &swap["to"]]);
-    assert!(swaps.eq([["qemu", via], [via, "qemu"]]));
-    for vmm in each(&certificate["vmms"]) {
-        super::vmm_drills::assert_measured(vmm);
-        assert!(
-            vmm["upgrade"] == "goes-on" && vmm["kill"] == "goes-on" && vmm["node_cpu_us"].is_f64(),
-            "{vmm}"
-        );
-    }
-}
-
-pub(crate) fn drill_moves(vmm: VmmKind) {
-    let Some(net) = can_run(vmm).then(|| Net::new(2)).flatten() else {
-        return;
-    };
-    let cluster = Plan::on(net).start(2, 2);
-    cluster.refuses(1, &["drill", "move", "--to", "n1"], "to another one");
-    cluster.refuses(1, &["drill", "move", "--network", "x"], "there is no network x");
-    let run = |status, connections| {
-        let (found, certificate) = certify(drill(&cluster, &["move", "--vmm", &vmm.to_string()]));
-        let expected = [
-            "acknowledged writes holds",
-            "replicas holds",
-            "guest holds",
-            connections,
-        ];
-        assert_eq!(verdicts(&certificate), expected, "{}", certificate["interrupted"]);
-        assert!(found == status && each(&certificate["moves"]).map(|one| &one["to"]).eq(["n2", "n1"]));
-        cluster.wait(1, "the VMs are deleted", |status| each(&status["vms"]).len() == 0);
-    };
-    run(0, "connections holds");
-    if std::env::var_os("UNIBODY_FULL").is_some() {
-        cluster.net().filter(2, "udp dport 7400 drop");
-        run(1, "connections fails");
-    }
-}
-
-#[test]
-fn moves_under_qemu_are_certified_unless_the_tunnel_is_blocked() {
-    drill_moves(VmmKind::Qemu);
-}
-
-#[test]
-fn a_guest_whose_memory_changes_in_a_move_fails_the_drill() {
-    use std::os::unix::fs::FileExt;
-    if !can_run(VmmKind::Qemu) {
-        return;
-    }
-    let cluster = Cluster::start(2, "256M");
-    let point = cluster.stop_at(1, "switch");
-    let command = drill(&cluster, &["move", "--vmm=qemu", "--network=none"]);
-    let drill = std::thread::spawn(|| certify(command));
-    point.wait();
-    let vmm = cluster.vmm(2, &cluster.runtime(2).names().unwrap()[0]).unwrap();
-    // The guest may be between the check and the change of one page.
-    unibody_harness::moves::guest_memory(vmm.pid)
-        .write_all_at(&[1; 8192], 17 << 20)
-        .unwrap();
-    drop(point);
-    let (status, certificate) = drill.join().unwrap();
-    let rows = certificate["rows"].to_string();
-    assert!(status == 1 && rows.contains("its memory was wrong"), "{rows}");
 }

@@ -87,9 +87,9 @@ fn check_strict(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
     };
     wait_until("the network works", || rarp(None));
     assert_eq!(harms(), [false; 4], "a new network should be strict");
-    cluster.run(1, &words("network edit lan --strict off"));
+    cluster.run(1, &words("network set lan --strict off"));
     wait_until("all passes in a plain network", || harms() == [true; 4]);
-    cluster.run(1, &words("network edit lan --strict on"));
+    cluster.run(1, &words("network set lan --strict on"));
     wait_until("nothing harmful passes", || harms() == [false; 4]);
     wait_until("the rest passes", || rarp(None) && icmpv6(a, b, 136, 0x200));
     assert!(
@@ -170,7 +170,7 @@ fn check_allow_list(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
 
 /// A flood of broadcasts leaves the rate for other frames.
 fn check_broadcasts(cluster: &Cluster, a: &FakeGuest, b: &FakeGuest) {
-    cluster.run(1, &words("vm limit a --network 2Mbit"));
+    cluster.run(1, &words("vm limit a --traffic 2Mbit"));
     wait_until("the limit applies", || is_limited(b, a, 250_000.0));
     let (sender, receiver) = (b.udp(0), a.udp(0));
     sender.set_broadcast(true).unwrap();
@@ -213,7 +213,7 @@ fn a_guest_in_a_bridged_network_is_filtered_while_it_runs() {
         "ip link add name br0 up type bridge mcast_snooping 0",
     );
     wait_for_networks(&cluster);
-    cluster.run(1, &words("network create lan --on br0"));
+    cluster.run(1, &words("network create lan --interface br0"));
     let [a, b] = [("a", "192.168.5.1"), ("b", "192.168.5.2")].map(|(name, address)| {
         define(&cluster, name, "networks = [{ network = 'lan' }]");
         FakeGuest::start(&cluster, 1, name, Some(address))
@@ -222,7 +222,7 @@ fn a_guest_in_a_bridged_network_is_filtered_while_it_runs() {
     check_addresses(&cluster, &a, &b);
     check_allow_list(&cluster, &a, &b);
     for (flag, is_wanted) in [("2Mbit", true), ("0", false)] {
-        cluster.run(1, &["vm", "limit", "a", "--network", flag]);
+        cluster.run(1, &["vm", "limit", "a", "--traffic", flag]);
         wait_until("the limit applies both ways", || {
             [(&a, &b), (&b, &a)].map(|(from, to)| is_limited(from, to, 250_000.0)) == [is_wanted; 2]
         });

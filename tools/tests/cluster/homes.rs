@@ -39,7 +39,7 @@ fn new_vms_read_at_home_and_send_each_write_once(nodes: usize) {
     std::fs::write(&image, [1; 4096]).unwrap();
     cluster.run(1, &["image", "create", "base", "--from", &image]);
     let create = |name, image| {
-        let flags = words("--disk 512M --no-start --no-cloud-init --network none");
+        let flags = words("--disk-size 512M --no-start --cloud-init=off --network none");
         cluster.run(
             1,
             &[&["vm", "create", name, "--image", image][..], &flags].concat(),

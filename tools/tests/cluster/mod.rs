@@ -46,7 +46,7 @@ fn begin(nodes: usize, disks: usize) -> Option<Cluster> {
 }
 
 fn with_volume(cluster: Cluster) -> Cluster {
-    cluster.run(1, &["volume", "create", "v", "--size", "256M", "--mirror", "2"]);
+    cluster.run(1, &["volume", "create", "v", "--size", "256M", "--copies", "2"]);
     cluster.wait_until_healthy();
     cluster
 }
@@ -178,7 +178,7 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
     let all = || cluster.lock().unwrap();
     let other = all().owner().unwrap() % 3 + 1;
     for copies in [3, 1] {
-        all().run(other, &["volume", "set", "v", "--mirror", &copies.to_string()]);
+        all().run(other, &["volume", "set", "v", "--copies", &copies.to_string()]);
         wait_until("the owner has the new number of copies", || {
             all().volume().is_some_and(|volume| volume["mirror"] == copies)
         });
@@ -195,7 +195,7 @@ fn a_volume_gains_a_copy_under_load_and_any_node_has_it_verified() {
 fn the_code_of_an_error_says_whether_the_command_has_changed_something() {
     use unibody_client::api::ErrorCode;
     let mut cluster = Plan::with(&[]).start(1, 0);
-    let client = unibody_client::Client::new(&cluster.address(1), &cluster.token(&["--api"]));
+    let client = unibody_client::Client::new(&cluster.address(1), &cluster.token(&["--for-api"]));
     client.drain_node("n1", false, false).unwrap();
     cluster.kill(1);
     let error = client.status().unwrap_err();

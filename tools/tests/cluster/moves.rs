@@ -78,7 +78,7 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     plan.flags.extend(["--faults", "--memory=2G"].map(String::from));
     let cluster = plan.start(3, 3);
     // The guests choose their addresses.
-    cluster.run(1, &["network", "edit", "default", "--strict", "off"]);
+    cluster.run(1, &["network", "set", "default", "--strict", "off"]);
     // Cloud Hypervisor does not slow a guest down, and the emulated machine copies a few MB a second.
     let pace = if !is_nested() {
         "MIB=64 REST=:"
@@ -99,7 +99,7 @@ pub(crate) fn move_around(vmm: VmmKind, kernel: &Path, initramfs: &Path) {
     // The target's VMM gets the ports that the guest has booted with, and the disk that was added since.
     cluster.create_volume("added");
     cluster.run(1, &["vm", "add-volume", "talker", "added"]);
-    cluster.run(1, &["snapshot", "take", "talker"]);
+    cluster.run(1, &["snapshot", "create", "talker"]);
     cluster.wait(1, "the guest uses the disk", |status| {
         status["volumes"][0]["counters"]["reads"].as_u64() > Some(0)
     });

@@ -126,8 +126,8 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     create(&cluster, "lab --subnet 192.168.99.0/24 --mtu 1350");
     cluster.allow_plain_tunnel("lab");
     // The guards must hold without that.
-    cluster.run(1, &["network", "edit", "lab", "--strict", "off"]);
-    cluster.run(1, &["network", "edit", "lab", "--subnet", "192.168.77.0/24"]);
+    cluster.run(1, &["network", "set", "lab", "--strict", "off"]);
+    cluster.run(1, &["network", "set", "lab", "--subnet", "192.168.77.0/24"]);
     define(&cluster, "web", IN_LAB);
     define(&cluster, "db", &format!("{IN_LAB}\npublish = ['5432:80']"));
     let error = cluster.start_vm(3, "web").unwrap_err();
@@ -280,14 +280,14 @@ fn a_bridged_network_uses_a_free_interface_or_the_operators_bridge() {
         &host,
         "ip link set dev spare1 address f0:00:00:00:00:01 master br0 up",
     );
-    create(&cluster, "own --on none0 --on n1:spare0");
+    create(&cluster, "own --interface none0 --interface n1:spare0");
     create(&cluster, "theirs --interface br0");
     for (interface, words) in [
         ("eth0", "bridge_ports eth0"),
         ("spare1", "--interface br0"),
         ("eth9", "spare0"),
     ] {
-        cluster.refuses(1, &["network", "create", "x", "--on", interface], words);
+        cluster.refuses(1, &["network", "create", "x", "--interface", interface], words);
     }
     let list = cluster.run(1, &["network", "list"]);
     assert!(list.contains("theirs") && list.contains("br0"), "{list}");

@@ -35,7 +35,7 @@ fn load(cluster: &Cluster, name: &str, mode: &str, seed: &str) {
 fn each_volume_is_right_or_held_back_and_the_newer_states_bring_all_back() {
     let mut cluster = Plan::with(&[]).start(3, 3);
     for name in ["plain", "base"] {
-        cluster.run(1, &["volume", "create", name, "--size=4M", "--mirror=3"]);
+        cluster.run(1, &["volume", "create", name, "--size=4M", "--copies=3"]);
         load(&cluster, name, "--fill", "1");
     }
     swap_states(&mut cluster, "backup", "backup");
@@ -63,7 +63,7 @@ fn each_volume_is_right_or_held_back_and_the_newer_states_bring_all_back() {
 #[test]
 fn a_disk_that_returns_soon_after_a_restart_is_not_taken_for_newer_than_the_state() {
     let cluster = Plan::with(&[]).start(1, 1);
-    cluster.run(1, &words("volume create v --size 8M --mirror 1"));
+    cluster.run(1, &words("volume create v --size 8M --copies 1"));
     let disk = cluster.disk(1);
     for seed in ["1", "2", "3"] {
         load(&cluster, "v", "--fill", seed);

@@ -17,7 +17,7 @@ fn node_with(disks: &[(&str, &str)]) -> Cluster {
     std::fs::write(cluster.str("password"), "open sesame").unwrap();
     says(
         &cluster,
-        "backup connect --to ./repository --password-file password",
+        "backup connect --repository ./repository --password-file password",
         true,
         "",
     );
@@ -42,11 +42,11 @@ fn says(cluster: &Cluster, line: &str, succeeds: bool, text: &str) {
 #[test]
 fn concurrent_requests_do_not_overfill_a_chunk_table() {
     let cluster = node_with(&[("16M", "ssd")]);
-    cluster.run(1, &words("volume create v --size 1G --mirror 1"));
+    cluster.run(1, &words("volume create v --size 1G --copies 1"));
     stamps(&cluster.attach(1, "v"), "--fill", "1", "1M");
-    cluster.run(1, &words("snapshot take v s"));
+    cluster.run(1, &words("snapshot create v s"));
     let (target, names) = (
-        Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--api"]))),
+        Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--for-api"]))),
         Vec::from_iter((0..24).map(|n| format!("w{n}"))),
     );
     let create = |name: &String| {
@@ -72,7 +72,7 @@ fn concurrent_requests_do_not_overfill_a_chunk_table() {
         });
         assert_eq!(each(&cluster.status(1)["volumes"]).len(), 1 + fitting);
     }
-    says(&cluster, "backup run v", false, "chunk table");
+    says(&cluster, "backup create v", false, "chunk table");
 }
 
 /// Writes a raw image with so many MiB of data that cannot be compressed, and then of zeros.
@@ -81,6 +81,56 @@ fn image(cluster: &Cluster, name: &str, data: u64, zeros: u64) {
     let mut bytes = random.chain(std::io::repeat(0).take(zeros << 20));
     std::io::copy(&mut bytes, &mut File::create(cluster.str(name)).unwrap()).unwrap();
 }
+
+#[test]
+fn work_goes_on_while_the_default_code_or_class_is_impossible() {
+    let cluster = node_with(&["ssd", "ssd", "hdd", "hdd", "hdd", "hdd"].map(|class| ("16M", class)));
+    cluster.run(1, &words("cluster set --code 4+2"));
+    for disk in ["d0", "d1"] {
+        cluster.run(1, &["disk", "fail", &cluster.str(disk)]);
+    }
+    says(
+        &cluster,
+        "volume create away --size 4M --copies 2",
+        true,
+        "in another class",
+    );
+    stamps(&cluster.attach(1, "away"), "--fill", "1", "1M");
+    cluster.wait(1, "the client is gone", |status| {
+        status["volumes"][0]["counters"]["connected"] == 0
+    });
+    cluster.run(1, &words("volume delete away"));
+    for disk in ["d0", "d1", "d2", "d3"] {
+        cluster.run(1, &["disk", "remove", &cluster.str(disk)]);
+    }
+    let notice = "has 2 copies, because the default code 4+2";
+    says(&cluster, "volume create v --size 4M", true, notice);
+    stamps(&cluster.attach(1, "v"), "--fill", "1", "1M");
+    says(&cluster, "volume clone v c", true, "");
+    says(&cluster, "backup create c", true, "");
+    says(&cluster, "backup restore c --name r", true, notice);
+    stamps(&cluster.attach(1, "r"), "--verify-only", "1", "1M");
+    says(
+        &cluster,
+        "vm create m --disk-size 4M --uefi --no-start --password=password",
+        true,
+        notice,
+    );
+    says(
+        &cluster,
+        "volume create x --size 4M --code 4+2",
+        false,
+        "6 failure domains",
+    );
+    assert!(
+        cluster
+            .run(1, &["status"])
+            .contains("the default code is impossible")
+    );
+}
+
+mod slow {
+    use super::*;
 
 #[test]
 fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
@@ -100,14 +150,14 @@ fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
         true,
         "so it gets class hdd",
     );
-    says(&cluster, "backup run v", true, "");
+    says(&cluster, "backup create v", true, "");
     says(
         &cluster,
-        "backup restore v --as restored",
+        "backup restore v --name restored",
         true,
         "so it gets class hdd",
     );
-    let token = cluster.run(1, &words("token add t --role admin"));
+    let token = cluster.run(1, &words("token create t --role admin"));
     let far = |line: &str| {
         let mut command = program();
         command.args(words(line)).current_dir(cluster.str(""));
@@ -124,7 +174,7 @@ fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
     for line in [
         "volume create x --from huge.raw",
         "vm create x --image some.raw --class ssd --no-start --password=password",
-        "backup restore v --as x --class ssd",
+        "backup restore v --name x --class ssd",
     ] {
         says(&cluster, line, false, "not enough space: volume x gets at least");
     }
@@ -137,50 +187,4 @@ fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
     assert!(String::from_utf8_lossy(&said).contains("became full"));
     assert_eq!(each(&cluster.status(1)["volumes"]).len(), 4);
 }
-
-#[test]
-fn work_goes_on_while_the_default_code_or_class_is_impossible() {
-    let cluster = node_with(&["ssd", "ssd", "hdd", "hdd", "hdd", "hdd"].map(|class| ("16M", class)));
-    cluster.run(1, &words("cluster set --code 4+2"));
-    for disk in ["d0", "d1"] {
-        cluster.run(1, &["disk", "fail", &cluster.str(disk)]);
-    }
-    says(
-        &cluster,
-        "volume create away --size 4M --mirror 2",
-        true,
-        "in another class",
-    );
-    stamps(&cluster.attach(1, "away"), "--fill", "1", "1M");
-    cluster.wait(1, "the client is gone", |status| {
-        status["volumes"][0]["counters"]["connected"] == 0
-    });
-    cluster.run(1, &words("volume delete away"));
-    for disk in ["d0", "d1", "d2", "d3"] {
-        cluster.run(1, &["disk", "remove", &cluster.str(disk)]);
-    }
-    let notice = "has 2 copies, because the default code 4+2";
-    says(&cluster, "volume create v --size 4M", true, notice);
-    stamps(&cluster.attach(1, "v"), "--fill", "1", "1M");
-    says(&cluster, "volume clone v c", true, "");
-    says(&cluster, "backup run c", true, "");
-    says(&cluster, "backup restore c --as r", true, notice);
-    stamps(&cluster.attach(1, "r"), "--verify-only", "1", "1M");
-    says(
-        &cluster,
-        "vm create m --disk 4M --uefi --no-start --password=password",
-        true,
-        notice,
-    );
-    says(
-        &cluster,
-        "volume create x --size 4M --code 4+2",
-        false,
-        "6 failure domains",
-    );
-    assert!(
-        cluster
-            .run(1, &["status"])
-            .contains("the default code is impossible")
-    );
 }

@@ -76,9 +76,17 @@ fn a_marker_is_neither_on_the_network_nor_on_an_encrypted_disk() {
     );
     cluster.run(
         2,
-        &["disk", "add", &disk, "--format", "--encrypt", "--size", "256M"],
+        &[
+            "disk",
+            "add",
+            &disk,
+            "--format-first",
+            "--encrypt",
+            "--size",
+            "256M",
+        ],
     );
-    cluster.run(1, &words("volume create v --size 16M --mirror 2"));
+    cluster.run(1, &words("volume create v --size 16M --copies 2"));
     cluster.wait_until_healthy();
     assert!(!shows_marker(&cluster, || stamps(
         &cluster.attach(1, "v"),
@@ -110,11 +118,11 @@ fn a_rotation_under_load_locks_out_a_lost_machine_and_lets_an_absent_one_return(
     // The fourth joins late, so that it has no vote. Of nodes that join together any may get one.
     let mut cluster = Plan::on(net).start(3, 2);
     cluster.join(4, false);
-    cluster.run(1, &words("volume create v --size 256M --mirror 2"));
+    cluster.run(1, &words("volume create v --size 256M --copies 2"));
     cluster.wait_until_healthy();
     let tokens = [
-        cluster.token(&["--api"]),
-        cluster.run(1, &words("token add ci --role admin")),
+        cluster.token(&["--for-api"]),
+        cluster.run(1, &words("token create ci --role admin")),
     ];
     let join = cluster.token(&[]);
     cluster.attach(1, "v");
@@ -156,7 +164,12 @@ fn a_rotation_under_load_locks_out_a_lost_machine_and_lets_an_absent_one_return(
         wait_until("n4 is refused", || {
             cluster.log(4).contains("accepts neither the key nor the secret")
         });
-        let token = |node| cluster.run(node, &["node", "token", "--api", "--dir", &cluster.home(node)]);
+        let token = |node| {
+            cluster.run(
+                node,
+                &["node", "token", "--for-api", "--dir", &cluster.home(node)],
+            )
+        };
         wait_until("n3 has the new secret", || token(3) == token(1));
         assert_eq!(token(4).trim(), tokens[0]);
         cluster.kill(4);
@@ -172,7 +185,7 @@ fn a_lost_machine_is_locked_out_before_it_is_drained() {
     let Some(mut cluster) = super::begin(3, 2) else {
         return;
     };
-    let (lock_out, old) = (words("node remove n2 --lock-out"), cluster.token(&["--api"]));
+    let (lock_out, old) = (words("node remove n2 --lock-out"), cluster.token(&["--for-api"]));
     cluster.refuses(1, &lock_out, "still answers");
     cluster.kill(2);
     let said: serde_json::Value =
@@ -182,11 +195,11 @@ fn a_lost_machine_is_locked_out_before_it_is_drained() {
     wait_until("n2 is refused", || {
         cluster.log(2).contains("accepts neither the key nor the secret")
     });
-    assert_ne!(cluster.token(&["--api"]), old);
+    assert_ne!(cluster.token(&["--for-api"]), old);
     assert!(cluster.run(1, &["status"]).contains("n2 is locked out"));
     assert_eq!(
         cluster
-            .run(2, &["node", "token", "--api", "--dir", &cluster.home(2)])
+            .run(2, &["node", "token", "--for-api", "--dir", &cluster.home(2)])
             .trim(),
         old
     );
@@ -235,6 +248,24 @@ fn another_port_has_a_tunnel_too(cluster: &Cluster) {
 }
 
 #[test]
+fn a_plain_disk_that_was_removed_does_not_return_among_encrypted_ones() {
+    let cluster = Plan::with(&[]).start(1, 1);
+    let (old, new) = (cluster.disk(1), cluster.str("new"));
+    cluster.run(1, &words("volume create v --size 64M --copies 1"));
+    cluster.run(1, &words("bench v --fill --size 4M"));
+    cluster.run(1, &["disk", "format", &new, "--size=1G", "--encrypt"]);
+    cluster.run(1, &["disk", "add", &new]);
+    cluster.run(1, &["disk", "remove", &old]);
+    cluster.wait(1, "the disk has left", |status| {
+        each(&status["disks"]).count() == 1
+    });
+    cluster.refuses(1, &["disk", "add", &old], "unlike other disks");
+}
+
+mod slow {
+    use super::*;
+
+#[test]
 fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
     let is_in_kernel = run(Command::new("modprobe").arg("wireguard")).is_ok();
     let mut tools = tool("tcpdump", "tcpdump").and(tool("wg", "wireguard-tools"));
@@ -267,13 +298,13 @@ fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
         define(&cluster, "c", "networks = [{ network = 'lab' }]");
         cluster.start_vm(1, "c").unwrap();
         cluster.move_vm("c", 2);
-        let chain = format!("chain {}", super::fake_guest::tap(&cluster, 2, "c").unwrap());
+        let chain = format!("chain {}", super::super::fake_guest::tap(&cluster, 2, "c").unwrap());
         assert!(
             must(&cluster.space(2), "nft list ruleset").contains(&chain),
             "a move should keep the binding"
         );
     }
-    cluster.run(1, &words("network edit lab --strict off"));
+    cluster.run(1, &words("network set lab --strict off"));
     wait_until("a guest may route", poses);
     assert!(unprotected(&cluster).contains("each other in lab"));
 
@@ -319,18 +350,4 @@ fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
         "it should take no other route"
     );
 }
-
-#[test]
-fn a_plain_disk_that_was_removed_does_not_return_among_encrypted_ones() {
-    let cluster = Plan::with(&[]).start(1, 1);
-    let (old, new) = (cluster.disk(1), cluster.str("new"));
-    cluster.run(1, &words("volume create v --size 64M --copies 1"));
-    cluster.run(1, &words("bench v --fill --size 4M"));
-    cluster.run(1, &["disk", "format", &new, "--size=1G", "--encrypt"]);
-    cluster.run(1, &["disk", "add", &new]);
-    cluster.run(1, &["disk", "remove", &old]);
-    cluster.wait(1, "the disk has left", |status| {
-        each(&status["disks"]).count() == 1
-    });
-    cluster.refuses(1, &["disk", "add", &old], "unlike other disks");
 }

@@ -2,6 +2,9 @@
 
 use unibody_harness::{Job, Metered, Plan, Upkeep};
 
+mod slow {
+    use super::*;
+
 #[test]
 fn merges_backups_and_discards_cost_little_and_free_all_space() {
     let Some(counts) = Upkeep::count(Plan::with(&[]), 1) else {
@@ -36,7 +39,7 @@ fn an_aged_clone_is_read_in_few_device_operations() {
             "rw=randwrite bs=8k iodepth=16 {spread} number_ios={pages} randseed={days} end_fsync=1"
         ))
         .prepare_volume(&socket);
-        nodes.run(1, &format!("snapshot take v after{days}"));
+        nodes.run(1, &format!("snapshot create v after{days}"));
     }
     nodes.settle();
     let read = |options: &str, units| nodes.cost(units, || Job(options.into()).prepare_volume(&socket));
@@ -47,4 +50,5 @@ fn an_aged_clone_is_read_in_few_device_operations() {
     println!("{sequential:?}, {random:?}");
     assert!((10.0..=37.0).contains(&sequential.reads) && sequential.read_kib <= 1.3 * 1024.0);
     assert!((0.95..=1.01).contains(&random.reads) && random.read_kib <= 4.4);
+}
 }

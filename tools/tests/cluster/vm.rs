@@ -38,6 +38,9 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
     to.unwrap()
 }
 
+mod slow {
+    use super::*;
+
 #[test]
 fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() {
     if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
@@ -87,4 +90,5 @@ fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() 
     );
     cluster.wait_until_healthy();
     cluster.end();
+}
 }

@@ -30,7 +30,7 @@ pub(crate) fn assert_measured(vmm: &Value) {
 
 fn demo(via: &str) -> Command {
     let mut command = program();
-    command.args(["drill", "vmm", "--demo", "--seconds", "2", "--via", via]);
+    command.args(["drill", "vmm", "--demo", "--runtime", "2", "--via", via]);
     command
 }
 

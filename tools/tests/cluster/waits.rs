@@ -58,7 +58,7 @@ fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
     // With a third disk, the rebuild could fetch its data from there, and leave the slow link free.
     let cluster = with_volume(Plan::on(net).start(3, 2));
     cluster.attach(1, "v");
-    cluster.run(1, &words("volume create single --size 256M --mirror 1 --near n1"));
+    cluster.run(1, &words("volume create single --size 256M --copies 1 --near n1"));
     for volume in ["v", "single"] {
         cluster.run(1, &words(&format!("bench {volume} --fill --bs 1M --iodepth 4")));
     }
@@ -77,7 +77,7 @@ fn a_slow_link_is_named_and_then_a_rebuild_that_fills_it() {
         "the link from n1 to n2",
     );
 
-    cluster.run(1, &words("volume set single --mirror 2"));
+    cluster.run(1, &words("volume set single --copies 2"));
     wait_within(Duration::from_secs(120), "the rebuild is named", || {
         let verdict = verdict(&cluster, "--rw randwrite --rate 2 --iodepth 1");
         verdict.find("spent waiting for a rebuild or move that uses the same disks")
@@ -89,7 +89,7 @@ fn the_volume_of_a_vm_is_read_by_name_but_not_overwritten() {
     let mut cluster = Plan::with(&[]).start(1, 1);
     cluster.run(
         1,
-        &words("vm create m --disk 64M --mirror 1 --no-start --no-cloud-init --network none"),
+        &words("vm create m --disk-size 64M --copies 1 --no-start --cloud-init=off --network none"),
     );
     cluster.refuses(1, &words("bench m --rw randwrite"), "it belongs to VM m");
     cluster.join(2, false);

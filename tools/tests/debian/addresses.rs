@@ -22,7 +22,7 @@ fn from_router(cluster: &Cluster, line: &str) -> String {
             .env("UNIBODY", program_path())
             .env("UNIBODY_API", cluster.address(1));
         let output = shell
-            .env("UNIBODY_TOKEN", cluster.token(&["--api"]))
+            .env("UNIBODY_TOKEN", cluster.token(&["--for-api"]))
             .current_dir(cluster.str(""))
             .output()?;
         ensure!(output.status.success(), "{line}: {output:?}");
@@ -52,8 +52,8 @@ fn a_guest_answers_at_its_static_addresses_and_follows_their_changes() {
     }
     .start(1, 1);
     cluster.shell("mkdir .ssh; ssh-keygen -t ed25519 -N '' -f .ssh/id_ed25519");
-    cluster.run(1, &words("network create lan --on eth1"));
-    cluster.run(1, &words("network edit lan --strict on"));
+    cluster.run(1, &words("network create lan --interface eth1"));
+    cluster.run(1, &words("network set lan --strict on"));
     let create = format!(
         "vm create web1 --image {} --copies 1 --memory 512M --accelerator tcg --ssh-key {} --network lan \
          --ip 192.0.2.10/24 --ip 2001:db8::10/64 --gateway 192.0.2.1,2001:db8::1 --dns 192.0.2.53,example.org",

@@ -31,10 +31,10 @@ fn start(debian: &Debian, net: Net) -> Cluster {
         .unwrap();
     }
     wait_for_networks(&cluster);
-    cluster.run(1, &words("network create lan --on br0"));
+    cluster.run(1, &words("network create lan --interface br0"));
     cluster.share_repository(&cluster);
     cluster.shell("printf 'name: db\nmemory: 384\nscsi0: a\nnet0: e1000e,bridge=lan' >1.conf");
-    let disk = format!("--disk=scsi0={}", debian.image().display());
+    let disk = format!("--map-disk=scsi0={}", debian.image().display());
     cluster.run(
         1,
         &["vm", "import", &cluster.str("1.conf"), &disk, "--map-network=lan"],
@@ -81,23 +81,23 @@ fn the_agent_shows_addresses_freezes_for_backups_and_never_leaves_its_guest_froz
         assert!(run(line).contains("192.0.2.7"), "{line}");
     }
 
-    run("backup run db");
+    run("backup create db");
     assert_eq!(calls(&cluster), "freeze thaw");
     run("vm set db --freeze off");
-    run("snapshot take db off");
+    run("snapshot create db off");
     assert_eq!(calls(&cluster), "");
     run("vm set db --freeze on");
     assert!(!run("events").contains(NOT_FROZEN));
 
     cluster.in_guest("db", ": >fail");
-    run("snapshot take db refused");
+    run("snapshot create db refused");
     cluster.in_guest("db", "rm fail");
     assert_eq!(calls(&cluster), "freeze thaw");
     wait_for_event(&cluster, "says");
 
     // The guest freezes after the node has given up.
     cluster.in_guest("db", ": >hang");
-    run("snapshot take db late");
+    run("snapshot create db late");
     wait_for_event(&cluster, "does not answer");
     wait_for_warning(&cluster, true);
     cluster.in_guest("db", "rm hang");
@@ -106,13 +106,13 @@ fn the_agent_shows_addresses_freezes_for_backups_and_never_leaves_its_guest_froz
 
     // The agent dies while its guest is frozen.
     let point = cluster.stop_at(2, "cut");
-    let mut taking = cluster.begin(1, &words("snapshot take db orphaned"));
+    let mut taking = cluster.begin(1, &words("snapshot create db orphaned"));
     point.wait();
     cluster.in_guest("db", "ls qga.state.isfrozen && kill -KILL $(cat agent.pid)");
     drop(point);
     assert!(taking.wait().unwrap().success());
     wait_for_warning(&cluster, true);
-    cluster.refuses(1, &words("vm move db --to n1"), "frozen");
+    cluster.refuses(1, &words("vm migrate db --to n1"), "frozen");
     cluster.in_guest("db", &format!("start_agent {AGENT}"));
     wait_for_warning(&cluster, false);
     assert_eq!(calls(&cluster), "freeze thaw");

@@ -39,7 +39,7 @@ fn in_browser(cluster: &Cluster, step: &str, argument: &str) {
         "node",
         "tests/foreign.mjs",
         &cluster.address(1),
-        &cluster.token(&["--api"]),
+        &cluster.token(&["--for-api"]),
         step,
         argument,
     ]);
@@ -81,7 +81,7 @@ fn check_agent(cluster: &mut Cluster) {
             .contains("192.0.2.7")
     });
     let point = cluster.stop_at(3, "cut");
-    let mut taking = cluster.begin(1, &words("snapshot take erp broken"));
+    let mut taking = cluster.begin(1, &words("snapshot create erp broken"));
     point.wait();
     cluster.in_guest("erp", "ls qga.state.isfrozen");
     restart(cluster, 3);
@@ -92,7 +92,7 @@ fn check_agent(cluster: &mut Cluster) {
         "erp",
         "echo 0 >/proc/sys/vm/dirty_writeback_centisecs; echo cached >/boot/unsynced",
     );
-    cluster.run(1, &words("snapshot take erp frozen"));
+    cluster.run(1, &words("snapshot create erp frozen"));
     cluster.in_guest("erp", "rm /boot/unsynced; sync");
 }
 
@@ -184,7 +184,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
             "vm",
             "import",
             &cluster.str("1.conf"),
-            &format!("--disk=scsi0={}", debian.image().display()),
+            &format!("--map-disk=scsi0={}", debian.image().display()),
         ],
     );
     let boot = |cluster: &Cluster, node, name| {
@@ -209,7 +209,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
         "seal && printf sealed- >/dev/mapper/secret && tpm2_nvdefine 1 -C o -s 2 && sync",
     );
     set(&cluster, 1);
-    cluster.run(1, &words("snapshot take safe one"));
+    cluster.run(1, &words("snapshot create safe one"));
 
     // The target dies when it has all of the guest, and then a move is cancelled.
     let point = cluster.stop_at(2, "sent");
@@ -223,7 +223,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
         status["vms"][0]["moving"]["progress"]["sent"].as_u64() > Some(100)
     });
     set(&cluster, 2);
-    cluster.run(1, &words("vm move safe --cancel"));
+    cluster.run(1, &words("vm migrate safe --cancel"));
     assert!(!moving.wait().unwrap().success());
     cluster.move_vm("safe", 3);
     assert_eq!(get(&cluster, "safe"), "sealed-2");
@@ -249,7 +249,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
     let other = start(Plan::with(&[]), 1);
     cluster.share_repository(&other);
     set(&cluster, 4);
-    cluster.run(1, &words("backup run safe"));
+    cluster.run(1, &words("backup create safe"));
     cluster.run(1, &words("vm kill safe"));
     cluster.restart(3);
     cluster.wait_whole(1);
@@ -262,7 +262,7 @@ fn a_key_that_is_sealed_in_the_tpm_follows_its_guest_everywhere() {
         cluster.run(1, &["vm", "kill", name]);
     }
 
-    other.run(1, &words("backup restore safe --mirror 1"));
+    other.run(1, &words("backup restore safe --copies 1"));
     boot(&other, 1, "safe");
     assert_eq!(get(&other, "safe"), "sealed-4");
     other.in_guest("safe", "mount -t vfat /dev/sd?2 /mnt && cp /mnt/EFI/BOOT/UNSIGNED.EFI /mnt/EFI/BOOT/BOOTX64.EFI && umount /mnt");

@@ -32,10 +32,11 @@ fn files_come_from_ext4_xfs_btrfs_and_ntfs_also_on_lvm() {
     cluster.shell("LIBGUESTFS_CACHEDIR=. LIBGUESTFS_BACKEND_SETTINGS=force_tcg guestfish -f script");
     cluster.run(1, &["volume", "create", "v", "--from", &cluster.str("disk.raw")]);
     cluster.share_repository(&cluster);
-    cluster.run(1, &words("backup run v"));
+    cluster.run(1, &words("backup create v"));
     cluster.run_after(1, &words("volume delete v --snapshots"), "in use");
 
-    let tokens = ["operator", "viewer"].map(|role| cluster.run(1, &["token", "add", role, "--role", role]));
+    let tokens =
+        ["operator", "viewer"].map(|role| cluster.run(1, &["token", "create", role, "--role", role]));
     let files = |who: usize, arguments: &[&str]| {
         let mut command = program();
         command

@@ -130,7 +130,7 @@ fn start_vms(machine: &mut Machine) {
     machine.run(&documented("unibody network create"));
     for (vm, class) in [("saves", "nvme"), ("deaf", "hdd")] {
         machine.run(&format!(
-            "unibody volume create {vm} --size 16M --mirror 1 --class {class}; unibody vm start {vm}.toml"
+            "unibody volume create {vm} --size 16M --copies 1 --class {class}; unibody vm start {vm}.toml"
         ));
         machine.wait_for(vm, "wrote");
         let scope = format!("grep . /sys/fs/cgroup/machine.slice/unibody-vm-{vm}-*.scope/cgroup.procs");

@@ -22,7 +22,7 @@ const FILE_SYSTEMS: [(&str, &str, &[&str]); 3] = [
         &["/bin/btrfs", "check", "--check-data-csum"],
     ),
 ];
-const VOLUME: &str = "size=320M,mirror=2,width=1";
+const VOLUME: &str = "size=320M,copies=2,width=1";
 
 /// Lets the guest work through all faults. Leaves the replicas on the second and third disk.
 fn work(dir: &Path) -> Result<()> {

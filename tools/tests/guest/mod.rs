@@ -19,7 +19,7 @@ use unibody_vmm_adapter::{VmSpec, VmmKind, swap};
 
 const SHORT: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(300);
-const VOLUME: &str = "size=256M,mirror=2,queues=4";
+const VOLUME: &str = "size=256M,copies=2,queues=4";
 /// Arguments with which QEMU boots from a disk.
 const SEABIOS: &str = "/usr/share/seabios/bios-256k.bin";
 
@@ -128,7 +128,7 @@ fn a_volume_keeps_its_data_when_its_vm_changes_the_vmm() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     Node::format(dir, 2, 256 << 20)?;
-    let node = Node::start(dir, 2, "size=64M,mirror=2")?;
+    let node = Node::start(dir, 2, "size=64M,copies=2")?;
     let tiny = Tiny::new(dir, node.socket())?;
     let (qemu, cloud) = (
         VmmKind::Qemu.adapter(tiny.root.clone()),
@@ -145,7 +145,7 @@ fn a_volume_keeps_its_data_when_its_vm_changes_the_vmm() -> Result<()> {
     tiny.run(&*cloud, "verify one")?;
     tiny.run(&*cloud, "write two")?;
     node.kill();
-    let node = Node::start(dir, 2, "size=64M,mirror=2")?;
+    let node = Node::start(dir, 2, "size=64M,copies=2")?;
     tiny.run(&*qemu, "verify two")?;
 
     cloud.start(&tiny.spec("hold three")?)?;
@@ -194,7 +194,7 @@ fn a_guest_uses_resize_discard_zeroing_and_boot() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     Node::format(dir, 2, 512 << 20)?;
-    let node = Node::start(dir, 2, "size=64M,mirror=2,queues=4")?;
+    let node = Node::start(dir, 2, "size=64M,copies=2,queues=4")?;
     let mut guest = linux([&node], dir)?;
     guest.must("mkfs.ext4 -q /dev/vda && mount /dev/vda /mnt", LONG)?;
     let free = |node: &Node| -> Result<u64> {

@@ -176,7 +176,7 @@ fn is_compared_with_two_other_vmms() -> Result<()> {
     install()?;
     let (mut command, vmms) = (program(), define());
     command.args(
-        "--json drill vmm --demo --via cloud-hypervisor,qemu,firecracker --seconds 2 --size 64M".split(' '),
+        "--json drill vmm --demo --via cloud-hypervisor,qemu,firecracker --runtime 2 --size 64M".split(' '),
     );
     command.args(["--kernel", "/srv/boot/vmlinux"]);
     let done = command

@@ -13,7 +13,7 @@ for _ in $(seq 600); do
     unibody disk list 2>/dev/null | grep -q online && break
     sleep 0.1
 done
-unibody image create debian --from "$2" --mirror 1
+unibody image create debian --from "$2" --copies 1
 kill $!
 wait $!
 ln -sf /dev/vdc /srv/disk

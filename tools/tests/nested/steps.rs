@@ -53,7 +53,7 @@ fn create() -> Result<()> {
     fs::write("password", PASSWORD)?;
     let login = "--ssh-key key.pub --password password";
     unibody(&format!(
-        "vm create web --image debian --disk 2G --memory 512M --mirror 1 {login}"
+        "vm create web --image debian --disk-size 2G --memory 512M --copies 1 {login}"
     ))
     .map(drop)
 }
@@ -100,7 +100,7 @@ fn log_in(console: &mut Console) -> Result<()> {
 
 /// Returns what the guest has then.
 fn add_volume() -> Result<String> {
-    unibody("volume create data --size 128M --mirror 1")?;
+    unibody("volume create data --size 128M --copies 1")?;
     unibody("vm add-volume web data")?;
     let work = include_str!("work.py");
     ssh(&format!(
@@ -177,7 +177,7 @@ fn recover() -> Result<u64> {
 fn snapshot_and_restore(console: &mut Console) -> Result<()> {
     let mut load = Load::start()?;
     let before = load.progress()?;
-    unibody("snapshot take web busy")?;
+    unibody("snapshot create web busy")?;
     let after = load.progress()?;
     let last = load.stop()?;
     shut_down("vm stop web")?;
@@ -201,7 +201,7 @@ fn swap(console: &mut Console, to: &str) -> Result<()> {
     let mut load = Load::start()?;
     load.progress()?;
     let last = load.stop()?;
-    shut_down(&format!("vm swap web --to {to}"))?;
+    shut_down(&format!("vm swap web --vmm {to}"))?;
     booted(console, to)?;
     ensure!(recover()? == last, "the files of round {last} are missing");
     println!("after the swap to {to} all files of round {last} are right");

@@ -111,14 +111,19 @@ impl Scene {
     fn with<'a>(&'a self, arguments: &[&'a str]) -> Vec<&'a str> {
         [
             arguments,
-            &["--to", &self.repository, "--password-file", &self.password],
+            &[
+                "--repository",
+                &self.repository,
+                "--password-file",
+                &self.password,
+            ],
         ]
         .concat()
     }
 
     /// Makes a backup. Returns its name, and how many bytes were read.
     fn back_up(&self) -> (String, u64) {
-        let done = self.node.json(&self.with(&["backup", "run", "v"]));
+        let done = self.node.json(&self.with(&["backup", "create", "v"]));
         (
             format!("v@{}", done["backup"]["id"].as_str().unwrap()),
             done["read"].as_u64().unwrap(),
@@ -128,7 +133,7 @@ impl Scene {
     /// Restores a backup on a node, and compares it with a file.
     fn restore(&self, node: &Node, backup: &str, name: &str, model: &str) {
         let (socket, out) = (self.place.str(&format!("{name}.sock")), self.place.str("out"));
-        node.run(&self.with(&["backup", "restore", backup, "--as", name, "--socket", &socket]));
+        node.run(&self.with(&["backup", "restore", backup, "--name", name, "--socket", &socket]));
         node.run(&["volume", "export", name, &out, "--force"]);
         assert_equal(&out, &self.place.str(model));
     }
@@ -227,7 +232,7 @@ fn nothing_is_taken_over_without_proof() {
     assert_eq!(scene.back_up().1, all);
     scene.restore(&scene.node, "v", "a", "model");
 
-    scene.node.run(&["snapshot", "take", "v", "mine"]);
+    scene.node.run(&["snapshot", "create", "v", "mine"]);
     std::fs::copy(scene.place.path("model"), scene.place.path("mine")).unwrap();
     scene.write(0, 6);
     scene
@@ -257,25 +262,35 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
         assert!(error.contains(text), "{arguments:?}: {error}");
     };
     let (socket, wrong) = (scene.place.str("new.sock"), scene.place.str("wrong"));
-    refuses(&["run", "v"], "--repository");
-    refuses(&["run", "v", "--to", &scene.repository], "--password-file");
-    refuses(&scene.with(&["run", "w"]), "no VM or volume w");
+    refuses(&["create", "v"], "--repository");
+    refuses(
+        &["create", "v", "--repository", &scene.repository],
+        "--password-file",
+    );
+    refuses(&scene.with(&["create", "w"]), "no VM or volume w");
     refuses(&scene.with(&["list"]), "no repository");
     std::fs::write(&wrong, "\n").unwrap();
     refuses(
-        &["run", "v", "--to", &scene.repository, "--password-file", &wrong],
+        &[
+            "create",
+            "v",
+            "--repository",
+            &scene.repository,
+            "--password-file",
+            &wrong,
+        ],
         "empty",
     );
     assert!(!scene.place.path("repository").exists());
     scene.back_up();
     std::fs::write(&wrong, "guess").unwrap();
-    refuses(&["run", "v", "--password-file", &wrong], "password is wrong");
+    refuses(&["create", "v", "--password-file", &wrong], "password is wrong");
     refuses(&["restore", "v", "--socket", &socket], "--name");
     refuses(
         &["restore", "v@2001-01-01", "--socket", &socket],
         "no such backup",
     );
-    refuses(&["forget", "v"], "v@ID");
+    refuses(&["delete", "v"], "v@ID");
     assert_eq!(scene.node.json(&["backup", "verify"])["read"], 2 * PIECE + 8192);
 
     // No pack can be written.
@@ -288,7 +303,7 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
     std::fs::rename(&data, &aside).unwrap();
     std::fs::create_dir(&data).unwrap();
     groups.for_each(|group| std::fs::write(group, "").unwrap());
-    refuses(&["run", "v"], "can not be written");
+    refuses(&["create", "v"], "can not be written");
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&aside, &data).unwrap();
     assert_eq!(scene.snapshots(), snapshots);
@@ -306,7 +321,7 @@ fn damage_and_mistakes_are_reported_and_leave_nothing_behind() {
     pack.write_all_at(b"damage", pack.metadata().unwrap().len() / 2)
         .unwrap();
     refuses(&["verify"], "damaged");
-    refuses(&["restore", "v", "--as", "new", "--socket", &socket], "damaged");
+    refuses(&["restore", "v", "--name", "new", "--socket", &socket], "damaged");
     assert_eq!(scene.volumes(), 1);
     refuses(&["verify", "--sample", "0"], "damaged");
     std::fs::write(
@@ -345,9 +360,9 @@ fn a_schedule_runs_by_itself_and_forgets_only_its_own_backups() {
     assert!(scene.node.run(&["status"]).contains("has failed"));
     scene
         .node
-        .run(&["backup", "disconnect", "--from", &scene.repository]);
+        .run(&["backup", "disconnect", "--repository", &scene.repository]);
     scene.node.refuses(
-        &["backup", "list", "--from", &scene.repository],
+        &["backup", "list", "--repository", &scene.repository],
         "--password-file",
     );
 }
@@ -370,7 +385,7 @@ fn found(place: &Place, name: &str) -> Node {
 fn a_vm_survives_the_loss_of_its_cluster() {
     let place = Place::new();
     let (password, repository, out) = (password_file(&place), place.str("repository"), place.str("out"));
-    let access = ["--to", &repository, "--password-file", &password];
+    let access = ["--repository", &repository, "--password-file", &password];
     let node = found(&place, "lost");
     for (name, byte) in [("web", 1), ("data", 2)] {
         std::fs::write(place.path(name), vec![byte; 1 << 20]).unwrap();
@@ -378,7 +393,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
             "volume",
             "create",
             name,
-            "--mirror",
+            "--copies",
             "1",
             "--from",
             &place.str(name),
@@ -394,7 +409,7 @@ fn a_vm_survives_the_loss_of_its_cluster() {
     assert!(mac.is_string());
     node.run(&[&["backup", "schedule", "web", "--weekly", "2"], &access[..]].concat());
     assert_eq!(last_run(&node)["error"], Value::Null);
-    assert_eq!(node.json(&["backup", "run", "web"])["read"], 0);
+    assert_eq!(node.json(&["backup", "create", "web"])["read"], 0);
 
     // A schedule fails if its repository is not mounted, and makes no new one.
     let api = |method: &str, path: &str, body: &Value| {
@@ -440,10 +455,10 @@ fn a_vm_survives_the_loss_of_its_cluster() {
 
     let list = runs(&[&["backup", "list"], &access[..]].concat());
     assert!(list.contains("web@"), "{list}");
-    assert!(fails(&["backup", "list", "--from", &repository]).contains("--password-file"));
+    assert!(fails(&["backup", "list", "--repository", &repository]).contains("--password-file"));
     let node = found(&place, "new");
     node.run(&[&["backup", "restore", "web"], &access[..]].concat());
-    node.run(&[&["backup", "restore", "web", "--as", "copy"], &access[..]].concat());
+    node.run(&[&["backup", "restore", "web", "--name", "copy"], &access[..]].concat());
     let status = node.status();
     let vm = |name: &str| each(&status["vms"]).find(|vm| vm["name"] == name).unwrap();
     assert_eq!(
@@ -480,11 +495,11 @@ fn one_file_is_got_out_of_a_snapshot_and_out_of_a_backup() {
         client.finish(1).unwrap();
     }
     drop(client);
-    scene.node.run(&["snapshot", "take", "v", "before"]);
+    scene.node.run(&["snapshot", "create", "v", "before"]);
     let (backup, _) = scene.back_up();
     scene.write_bytes(1 << 20, 8 << 20, 1);
     let socket = path("old.sock");
-    (scene.node).run(&scene.with(&["backup", "restore", &backup, "--as", "old", "--socket", &socket]));
+    (scene.node).run(&scene.with(&["backup", "restore", &backup, "--name", "old", "--socket", &socket]));
     for source in [&["v", "--snapshot", "before"][..], &["old"]] {
         let (raw, file) = (path(&format!("{}.raw", source[0])), path(source[0]));
         scene.node.run(&[&["volume", "export"], source, &[&raw]].concat());

@@ -59,7 +59,7 @@ impl Scene {
         assert_eq!(self.node.terminate(), Some(0));
         self.disks
             .iter()
-            .for_each(|disk| _ = runs(&["disk", "check", disk]));
+            .for_each(|disk| _ = runs(&["disk", "verify", disk]));
     }
 }
 
@@ -109,26 +109,16 @@ fn one_trim_frees_the_stripes_of_a_snapshot_when_that_is_deleted() {
     let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
     fill(&socket, "1");
     scene.wait_coded("v", 16);
-    scene.run("snapshot take v monday");
+    scene.run("snapshot create v monday");
     let mut client = Client::connect(socket.as_ref(), 1, 4096).unwrap();
     client.discard(8 << 20, 8 << 20, 0);
     client.finish(1).unwrap();
     drop(client);
-    scene.run("snapshot take v tuesday");
+    scene.run("snapshot create v tuesday");
     scene.run("snapshot delete v monday");
     scene.wait_taken(0..3, 12);
     stamps(&socket, "--verify-only", "1", "8M");
     scene.end();
-}
-
-#[test]
-fn one_trim_frees_the_stripes_of_a_clone_where_its_base_has_no_data() {
-    trim_a_clone("", 2 * 65);
-}
-
-#[test]
-fn one_trim_frees_the_stripes_of_a_clone_of_a_coded_base() {
-    trim_a_clone(" --code 2+1 --cold-after 1", 3 * 32 + 2);
 }
 
 /// The base has these flags and 65 extents of data, which take so many slots.
@@ -155,7 +145,7 @@ fn trim_a_clone(flags: &str, slots: u64) {
     scene.node.wait("the base is at rest", |status| {
         taken(status).iter().sum::<u64>() == slots << 16
     });
-    scene.run("snapshot take v old");
+    scene.run("snapshot create v old");
     scene.run("volume clone v w --snapshot old");
     let socket = scene.make("volume attach w");
     scene.run("volume set w --code 2+1 --cold-after 1");
@@ -170,11 +160,11 @@ fn trim_a_clone(flags: &str, slots: u64) {
     client.finish(1).unwrap();
     wait_stripes(&scene, 33 + 64);
 
-    scene.run("snapshot take w monday");
+    scene.run("snapshot create w monday");
     client.discard(8 << 20, 8 << 20, 0);
     client.finish(1).unwrap();
     drop(client);
-    scene.run("snapshot take w tuesday");
+    scene.run("snapshot create w tuesday");
     // The next owner has to ask the base again.
     assert_eq!(scene.node.terminate(), Some(0));
     let specs = [0, 1, 2].map(|n: usize| format!("{},class=ssd", scene.disks[n]));
@@ -217,47 +207,6 @@ fn a_read_is_one_device_read_and_trims_and_deletions_free_stripes() {
     scene.end();
 }
 
-#[test]
-fn snapshots_clones_and_backups_have_the_data_of_stripes() {
-    let scene = Scene::new(&["ssd"; 4]);
-    std::fs::write(scene.place.path("password"), "secret").unwrap();
-    let to = format!(
-        "--to {} --password-file {}",
-        scene.place.str("repository"),
-        scene.place.str("password")
-    );
-    let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
-    fill(&socket, "1");
-    scene.wait_coded("v", 16);
-    scene.run(&format!("backup run v {to}"));
-    scene.run("snapshot take v old");
-    scene.run("volume clone v w --snapshot old");
-    let clone = scene.make("volume attach w");
-    // What lies beyond the snapshot's data is coded too, and the next backup has to find it there.
-    stamps(&socket, "--fill", "2", "64M");
-    scene.wait_coded("v", 40);
-    scene.run(&format!("backup run v {to}"));
-    let restored = scene.make(&format!("backup restore v --as x --code 2+1 --cold-after 1 {to}"));
-    scene.wait_coded("x", 64);
-    let new = scene.place.disk("new.img", "256M");
-    for command in [
-        format!("disk fail {}", scene.disks[0]),
-        format!("disk replace {} {new}", scene.disks[0]),
-        format!("disk fail {}", scene.disks[1]),
-    ] {
-        scene.run(&command);
-        if command.contains("replace") {
-            scene.node.wait("all is rebuilt", |status| {
-                each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
-            });
-        }
-        verify(&clone, "1");
-        for socket in [&socket, &restored] {
-            stamps(socket, "--verify-only", "2", "64M");
-        }
-    }
-}
-
 /// Without them a fast writer fills the disks with mirrors.
 #[test]
 fn a_new_volume_has_its_columns_before_its_first_write() {
@@ -268,16 +217,6 @@ fn a_new_volume_has_its_columns_before_its_first_write() {
 }
 
 #[test]
-fn more_is_written_than_mirrors_would_hold() {
-    let scene = Scene::new(&["ssd"; 5]);
-    let socket = scene.make("volume create v --size 1280M --code 4+1");
-    stamps(&socket, "--fill", "1", "768M");
-    stamps(&socket, "--verify-only", "1", "768M");
-    scene.node.wait_until_healthy();
-    scene.end();
-}
-
-#[test]
 fn data_lies_in_its_class_and_follows_a_change() {
     let scene = Scene::new(&["nvme", "ssd", "ssd", "hdd", "hdd", "hdd"]);
     for (flags, why) in [
@@ -285,7 +224,7 @@ fn data_lies_in_its_class_and_follows_a_change() {
         ("--class nvme", "there are only 1"),
         ("--code 4+1 --cold-class hdd", "use 2+1"),
         ("--code 3+1", "use 2+1, 4+1 or 4+2"),
-        ("--code 4+2 --mirror 2", "leave out --copies"),
+        ("--code 4+2 --copies 2", "leave out --copies"),
         ("--cold-class hdd", "add --code"),
     ] {
         scene
@@ -387,4 +326,71 @@ fn the_first_stripes_are_read_and_decoded() {
             .iter()
             .for_each(|disk| _ = node.run(&["disk", "return", disk]));
     }
+}
+
+mod slow {
+    use super::*;
+
+#[test]
+fn one_trim_frees_the_stripes_of_a_clone_where_its_base_has_no_data() {
+    trim_a_clone("", 2 * 65);
+}
+
+#[test]
+fn one_trim_frees_the_stripes_of_a_clone_of_a_coded_base() {
+    trim_a_clone(" --code 2+1 --cold-after 1", 3 * 32 + 2);
+}
+
+#[test]
+fn snapshots_clones_and_backups_have_the_data_of_stripes() {
+    let scene = Scene::new(&["ssd"; 4]);
+    std::fs::write(scene.place.path("password"), "secret").unwrap();
+    let to = format!(
+        "--repository {} --password-file {}",
+        scene.place.str("repository"),
+        scene.place.str("password")
+    );
+    let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
+    fill(&socket, "1");
+    scene.wait_coded("v", 16);
+    scene.run(&format!("backup create v {to}"));
+    scene.run("snapshot create v old");
+    scene.run("volume clone v w --snapshot old");
+    let clone = scene.make("volume attach w");
+    // What lies beyond the snapshot's data is coded too, and the next backup has to find it there.
+    stamps(&socket, "--fill", "2", "64M");
+    scene.wait_coded("v", 40);
+    scene.run(&format!("backup create v {to}"));
+    let restored = scene.make(&format!(
+        "backup restore v --name x --code 2+1 --cold-after 1 {to}"
+    ));
+    scene.wait_coded("x", 64);
+    let new = scene.place.disk("new.img", "256M");
+    for command in [
+        format!("disk fail {}", scene.disks[0]),
+        format!("disk replace {} {new}", scene.disks[0]),
+        format!("disk fail {}", scene.disks[1]),
+    ] {
+        scene.run(&command);
+        if command.contains("replace") {
+            scene.node.wait("all is rebuilt", |status| {
+                each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
+            });
+        }
+        verify(&clone, "1");
+        for socket in [&socket, &restored] {
+            stamps(socket, "--verify-only", "2", "64M");
+        }
+    }
+}
+
+#[test]
+fn more_is_written_than_mirrors_would_hold() {
+    let scene = Scene::new(&["ssd"; 5]);
+    let socket = scene.make("volume create v --size 1280M --code 4+1");
+    stamps(&socket, "--fill", "1", "768M");
+    stamps(&socket, "--verify-only", "1", "768M");
+    scene.node.wait_until_healthy();
+    scene.end();
+}
 }

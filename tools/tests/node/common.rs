@@ -30,7 +30,7 @@ fn start(home: [&str; 2], disks: &[&str], more: &[&str]) -> Node {
 
 /// Creates a volume with one copy, and serves it.
 pub(crate) fn create_unmirrored(node: &Node, name: &str, size: &str, socket: &str) {
-    let create = ["volume", "create", name, "--size", size, "--mirror", "1"];
+    let create = ["volume", "create", name, "--size", size, "--copies", "1"];
     node.run(&[&create[..], &["--socket", socket]].concat());
 }
 

@@ -72,7 +72,7 @@ fn a_cluster_keeps_a_class_and_names_grown_and_plain_disks() {
             "disk",
             "add",
             &cluster.str("e.img"),
-            "--format",
+            "--format-first",
             "--encrypt",
             "--size=64M",
         ],
@@ -114,7 +114,7 @@ fn a_new_disk_among_encrypted_ones_is_encrypted_or_refused() {
     grow(&a, 64 << 20);
     let node = serve(&place, &[&a], &[]);
     assert!(node.run(&["status"]).contains("--force --encrypt"));
-    node.run(&["disk", "add", &place.str("b"), "--format", "--size=64M"]);
+    node.run(&["disk", "add", &place.str("b"), "--format-first", "--size=64M"]);
     assert_eq!(encrypted(&node), [true; 2]);
     runs(&["disk", "format", &place.str("c"), "--size=64M", "--plain"]);
     node.refuses(&["disk", "add", &place.str("c")], "without --plain");

@@ -10,7 +10,7 @@ fn two_disks(place: &Place) -> (Node, [String; 2]) {
     let node = serve(
         place,
         &[&disks[0], &disks[1]],
-        &["--faults", "--volume", &place.volume("v", "size=64M,mirror=2")],
+        &["--faults", "--volume", &place.volume("v", "size=64M,copies=2")],
     );
     (node, disks)
 }
@@ -121,7 +121,7 @@ fn a_full_disk_refuses_writes_and_loses_no_data() {
     let node = serve_stateless(
         &place,
         &["mem:64M"],
-        &["--volume", &place.volume("v", "size=256M,mirror=1")],
+        &["--volume", &place.volume("v", "size=256M,copies=1")],
     );
     let socket = place.str("v.sock");
     bench(&socket, "--fill --bs 64K --size 32M");
@@ -154,9 +154,9 @@ fn disks_of_two_reactors_work_together() {
             "--cores",
             "0,1",
             "--volume",
-            &place.volume("v", "size=64M,mirror=2"),
+            &place.volume("v", "size=64M,copies=2"),
             "--volume",
-            &place.volume("w", "size=64M,mirror=2"),
+            &place.volume("w", "size=64M,copies=2"),
         ],
     );
     for socket in [place.str("v.sock"), place.str("w.sock")] {
@@ -202,53 +202,6 @@ fn wait_until_leaving(node: &Node) {
     });
 }
 
-/// A discard has no memory that the hung disk could still use.
-#[test]
-fn a_hanging_disk_does_not_block_discards() {
-    let place = Place::new();
-    let (node, [_, b]) = two_disks(&place);
-    let socket = place.str("v.sock");
-    bench(&socket, "--fill --bs 64K");
-    node.run(&["disk", "fault", &b, "stuck"]);
-    // It is for a single block. The rest of the extent stays, so the device has to write zeros.
-    bench(&socket, "--rw trim --bs 4K --runtime 5");
-    wait_until_leaving(&node);
-    // The disk was not replaced, so the node tries it again.
-    node.refuses(&["disk", "replace", &b, &b], "another path");
-    node.run(&["disk", "fault", &b, "none"]);
-    node.wait_until_healthy();
-    assert_eq!(node.terminate(), Some(0));
-}
-
-/// Its last I/O does not end, so the node cannot close the disk.
-#[test]
-fn a_disk_that_hangs_forever_can_be_replaced() {
-    let place = Place::new();
-    let (node, [_, b]) = two_disks(&place);
-    let (v, w) = (place.str("v.sock"), place.str("w.sock"));
-    node.run(&["volume", "create", "w", "--size", "64M", "--socket", &w]);
-    fill(&v, "1");
-    fill(&w, "1");
-    node.run(&["disk", "fault", &b, "stuck"]);
-    // The other volume is not used meanwhile, so its owner may not have noticed.
-    fill(&v, "2");
-    wait_until_leaving(&node);
-    node.refuses(&["disk", "replace", &b, &b], "another path");
-    node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
-    node.wait("redundancy is back", |status| {
-        each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
-    });
-    assert_eq!(node.status()["disks"][1]["state"], "leaving");
-    // The disk completes its old requests after all. That changes nothing.
-    node.run(&["disk", "fault", &b, "none"]);
-    node.wait("the disk is released", |status| {
-        status["disks"][1]["state"] == "failed"
-    });
-    verify(&v, "2");
-    verify(&w, "1");
-    assert_eq!(node.terminate(), Some(0));
-}
-
 /// Requests to a volume whose only disk hangs keep their memory, and leave enough of the reactor's memory for other
 /// volumes.
 #[test]
@@ -258,7 +211,7 @@ fn a_hanging_volume_leaves_memory_for_others() {
     let node = serve(
         &place,
         &[&a],
-        &["--faults", "--volume", &place.volume("v", "size=64M,mirror=1")],
+        &["--faults", "--volume", &place.volume("v", "size=64M,copies=1")],
     );
     let (v, w) = (place.str("v.sock"), place.str("w.sock"));
     // The second volume is placed on the second disk, which has more room.
@@ -269,7 +222,7 @@ fn a_hanging_volume_leaves_memory_for_others() {
         "w",
         "--size",
         "64M",
-        "--mirror",
+        "--copies",
         "1",
         "--stripe-width",
         "1",
@@ -302,7 +255,7 @@ fn a_disk_replacement_survives_a_crash() {
     let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
     let (c, d) = (place.disk("c.img", "256M"), place.disk("d.img", "256M"));
     let state = place.str("state");
-    let (in_b, volume) = (format!("{b},domain=b"), place.volume("v", "size=64M,mirror=2"));
+    let (in_b, volume) = (format!("{b},domain=b"), place.volume("v", "size=64M,copies=2"));
     let node = Node::start(&[
         "--disk", &a, "--disk", &in_b, "--state", &state, "--volume", &volume,
     ]);
@@ -326,7 +279,7 @@ fn a_disk_is_replaced_only_if_its_data_is_readable_elsewhere_and_the_new_disk_ex
     let disks = ["a.img", "b.img", "c.img", "d.img"].map(|name| place.disk(name, "256M"));
     let [a, b, c, d] = disks.each_ref().map(String::as_str);
     // Each pair of the three disks has a chunk.
-    let (state, volume) = (place.str("state"), place.volume("v", "size=192M,mirror=2"));
+    let (state, volume) = (place.str("state"), place.volume("v", "size=192M,copies=2"));
     let flags = [
         "--disk", a, "--disk", b, "--disk", c, "--state", &state, "--volume", &volume,
     ];
@@ -404,7 +357,7 @@ fn a_returned_disk_frees_the_space_of_moved_replicas() {
     let node = serve(
         &place,
         &[&a, &b],
-        &["--volume", &place.volume("v", "size=64M,mirror=2")],
+        &["--volume", &place.volume("v", "size=64M,copies=2")],
     );
     let empty = node.status()["disks"][0]["free"].as_u64().unwrap();
     bench(&place.str("v.sock"), "--fill --bs 64K");
@@ -430,7 +383,7 @@ fn a_node_refuses_disks_that_its_state_does_not_know() {
     let place = Place::new();
     let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
     let (state, other) = (place.str("state"), place.str("other"));
-    let volume = place.volume("v", "size=64M,mirror=2");
+    let volume = place.volume("v", "size=64M,copies=2");
     let flags = |state: &str| {
         let flags = ["--disk", &a, "--disk", &b, "--state", state, "--volume", &volume];
         flags.map(str::to_owned)
@@ -465,7 +418,7 @@ fn a_read_only_volume_can_be_measured_and_exported() {
         "v",
         "--size",
         "4M",
-        "--mirror",
+        "--copies",
         "1",
         "--read-only",
         "--socket",
@@ -485,7 +438,7 @@ fn a_read_only_volume_can_be_measured_and_exported() {
 fn a_node_waits_for_its_own_disk_while_that_is_locked() {
     let place = Place::new();
     let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
-    let volume = place.volume("v", "size=64M,mirror=1");
+    let volume = place.volume("v", "size=64M,copies=1");
     let flags = ["--disk", &disk, "--state", &state, "--volume", &volume];
     assert_eq!(Node::start(&flags).terminate(), Some(0));
     let file = std::fs::File::open(&disk).unwrap();
@@ -513,7 +466,7 @@ fn a_node_with_an_outdated_state_serves_the_newest_data_and_keeps_later_volumes(
         let disks = if added { &named[..2] } else { &named[..] };
         let start = || Node::start(&[disks, &["--state", &state]].concat());
         let create = |node: &Node, name: &str, mirror: &str, socket: &str| {
-            let create = ["volume", "create", name, "--size", "64M", "--mirror", mirror];
+            let create = ["volume", "create", name, "--size", "64M", "--copies", mirror];
             node.run(&[&create[..], &["--socket", socket]].concat());
         };
         let node = start();
@@ -551,7 +504,7 @@ fn a_node_with_an_outdated_state_serves_the_newest_data_and_keeps_later_volumes(
 fn a_node_starts_without_a_missing_disk_and_uses_it_when_it_returns() {
     let place = Place::new();
     let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
-    let (state, volume) = (place.str("state"), place.volume("v", "size=64M,mirror=2"));
+    let (state, volume) = (place.str("state"), place.volume("v", "size=64M,copies=2"));
     let flags = ["--disk", &a, "--disk", &b, "--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
@@ -576,4 +529,55 @@ fn a_node_starts_without_a_missing_disk_and_uses_it_when_it_returns() {
     let wrong = place.str("c.img");
     let said = fails(&[&["serve", "--disk", &wrong], &flags[..]].concat());
     assert!(said.contains("c.img"), "{said}");
+}
+
+mod slow {
+    use super::*;
+
+/// A discard has no memory that the hung disk could still use.
+#[test]
+fn a_hanging_disk_does_not_block_discards() {
+    let place = Place::new();
+    let (node, [_, b]) = two_disks(&place);
+    let socket = place.str("v.sock");
+    bench(&socket, "--fill --bs 64K");
+    node.run(&["disk", "fault", &b, "stuck"]);
+    // It is for a single block. The rest of the extent stays, so the device has to write zeros.
+    bench(&socket, "--rw trim --bs 4K --runtime 5");
+    wait_until_leaving(&node);
+    // The disk was not replaced, so the node tries it again.
+    node.refuses(&["disk", "replace", &b, &b], "another path");
+    node.run(&["disk", "fault", &b, "none"]);
+    node.wait_until_healthy();
+    assert_eq!(node.terminate(), Some(0));
+}
+
+/// Its last I/O does not end, so the node cannot close the disk.
+#[test]
+fn a_disk_that_hangs_forever_can_be_replaced() {
+    let place = Place::new();
+    let (node, [_, b]) = two_disks(&place);
+    let (v, w) = (place.str("v.sock"), place.str("w.sock"));
+    node.run(&["volume", "create", "w", "--size", "64M", "--socket", &w]);
+    fill(&v, "1");
+    fill(&w, "1");
+    node.run(&["disk", "fault", &b, "stuck"]);
+    // The other volume is not used meanwhile, so its owner may not have noticed.
+    fill(&v, "2");
+    wait_until_leaving(&node);
+    node.refuses(&["disk", "replace", &b, &b], "another path");
+    node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
+    node.wait("redundancy is back", |status| {
+        each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
+    });
+    assert_eq!(node.status()["disks"][1]["state"], "leaving");
+    // The disk completes its old requests after all. That changes nothing.
+    node.run(&["disk", "fault", &b, "none"]);
+    node.wait("the disk is released", |status| {
+        status["disks"][1]["state"] == "failed"
+    });
+    verify(&v, "2");
+    verify(&w, "1");
+    assert_eq!(node.terminate(), Some(0));
+}
 }

@@ -13,7 +13,7 @@ fn the_doctor_names_problems_and_writes_a_report_without_secrets() {
     wait("the node has recorded the other", || {
         config()["seeds"].get(0).map(drop)
     });
-    let (join, api) = (cluster.token(&[]), cluster.token(&["--api"]));
+    let (join, api) = (cluster.token(&[]), cluster.token(&["--for-api"]));
     let mut doctor = cluster.command(1, &["doctor", "--json", "--peer", &gone, "--report", &file]);
     let output = doctor.output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");

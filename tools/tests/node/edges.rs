@@ -27,7 +27,7 @@ fn a_thin_volume_is_allowed_up_to_what_the_disks_can_ever_hold() {
     let (control, disk) = (place.str("control.sock"), place.disk("a.img", "256M"));
     let node = serve(&place, &[&disk], &["--control", &control]);
     let create = |name: &str, size: &str| {
-        let create = ["volume", "create", name, "--size", size, "--mirror", "1"];
+        let create = ["volume", "create", name, "--size", size, "--copies", "1"];
         let output = output(&[&create[..], &["--control", &control]].concat());
         (output.status.success(), String::from_utf8(output.stderr).unwrap())
     };
@@ -89,7 +89,7 @@ fn the_added_disk_is_reported() {
 #[test]
 fn impossible_loads_are_refused_at_once() {
     let place = Place::new();
-    let volume = place.volume("v", "size=64M,mirror=1");
+    let volume = place.volume("v", "size=64M,copies=1");
     let node = serve_stateless(&place, &["mem:128M"], &["--volume", &volume]);
     let socket = place.str("v.sock");
     let refused = |flags: &[&str], what: &str| {
@@ -123,7 +123,7 @@ fn impossible_loads_are_refused_at_once() {
 fn the_last_readable_copy_is_taken_out_only_with_force() {
     let place = Place::new();
     let (a, b) = (place.disk("a.img", "256M"), place.disk("b.img", "256M"));
-    let (state, volume) = (place.str("state"), place.volume("v", "size=64M,mirror=2"));
+    let (state, volume) = (place.str("state"), place.volume("v", "size=64M,copies=2"));
     let flags = ["--disk", &a, "--disk", &b, "--state", &state, "--volume", &volume];
     let node = Node::start(&flags);
     let socket = place.str("v.sock");
@@ -162,7 +162,7 @@ fn a_path_that_is_not_utf_8_is_refused_before_anything_changes() {
     let words = |text: &'static str| text.split(' ').map(OsStr::new);
     let (image, socket) = (odd.join("d.img"), odd.join("v.sock"));
     let of_node = [OsStr::new("--control"), OsStr::new(&control)];
-    let create = "volume create v --size 1M --mirror 1 --socket";
+    let create = "volume create v --size 1M --copies 1 --socket";
     for arguments in [
         words("disk format")
             .chain([image.as_os_str()])
@@ -223,7 +223,7 @@ fn extreme_numbers_and_odd_names_are_handled() {
             "v",
             "--size",
             "1M",
-            "--mirror",
+            "--copies",
             "4294967295",
             "--control",
             &control,

@@ -120,6 +120,6 @@ fn several_disks_are_formatted_and_each_refusal_is_named() {
         (c, ": formatted"),
     ] {
         assert!(said.contains(&format!("{disk}{outcome}")), "{said}");
-        runs(&["disk", "check", &disk]);
+        runs(&["disk", "verify", &disk]);
     }
 }

@@ -42,7 +42,7 @@ impl Scene {
 
     /// Writes to another volume until no disk takes any more.
     fn fill_up(&self) -> u64 {
-        let socket = self.create("filler", "--size 64M --mirror 3");
+        let socket = self.create("filler", "--size 64M --copies 3");
         let mut client = Client::connect(socket.as_ref(), 1, 1 << 20).unwrap();
         let is_refused = |mib: u64| {
             client.write(mib << 20, 0, 1 << 20, 0);
@@ -69,7 +69,7 @@ impl Scene {
         assert_eq!(self.node.terminate(), Some(0));
         self.disks
             .iter()
-            .for_each(|disk| _ = runs(&["disk", "check", disk]));
+            .for_each(|disk| _ = runs(&["disk", "verify", disk]));
     }
 }
 
@@ -139,9 +139,9 @@ fn without_a_disk_mirrors_are_freed_at_once_and_stripes_at_its_return() {
 #[test]
 fn snapshots_and_volumes_are_deleted_on_full_disks() {
     let scene = Scene::new();
-    let socket = scene.create("v", "--size 4M --mirror 3");
+    let socket = scene.create("v", "--size 4M --copies 3");
     stamps(&socket, "--fill", "1", "4M");
-    scene.run("snapshot take v old");
+    scene.run("snapshot create v old");
     stamps(&socket, "--fill", "2", "4M");
     let full = scene.fill_up();
     scene.run("snapshot delete v old");

@@ -59,7 +59,7 @@ fn a_failing_device_is_shown_and_the_status_does_not_wait_for_smartctl() {
 #[test]
 fn top_lists_the_volumes_of_a_node_by_itself() {
     let place = Place::new();
-    let volume = place.volume("v", "size=16M,mirror=1");
+    let volume = place.volume("v", "size=16M,copies=1");
     let node = serve_stateless(&place, &["mem:64M"], &["--volume", &volume]);
     let text = node.run(&["top", "--interval", "1"]);
     assert!(text.contains("\nv ") && !text.contains('\x1b'), "{text}");

@@ -10,7 +10,7 @@ const FILE: &str = "[global]\nbs=8k\nsize=2m\nverify=crc32c\ndo_verify=0\nioengi
                     numjobs=3\ngroup_reporting\n";
 
 fn node(place: &Place, options: &[&str]) -> (Node, String) {
-    let (volume, control) = (place.volume("v", "size=64M,mirror=1"), place.str("control.sock"));
+    let (volume, control) = (place.volume("v", "size=64M,copies=1"), place.str("control.sock"));
     let flags = [
         &["--disk", "mem:256M", "--volume", &volume, "--control", &control],
         options,
@@ -150,7 +150,7 @@ fn written(disk: &[u8]) -> Vec<usize> {
 #[test]
 fn jobs_make_as_many_requests_as_those_of_fio_and_write_the_same_sectors() {
     let place = Place::new();
-    let (volume, control) = (place.volume("v", "size=4M,mirror=1"), place.str("control.sock"));
+    let (volume, control) = (place.volume("v", "size=4M,copies=1"), place.str("control.sock"));
     let _node = Node::start(&["--disk", "mem:64M", "--volume", &volume, "--control", &control]);
     let socket = place.str("v.sock");
     for job in [
@@ -280,7 +280,7 @@ fn on_a_disk_in_memory_the_reactor_is_named() {
     let node = serve(
         &place,
         &["mem:256M"],
-        &["--volume", &place.volume("v", "size=64M,mirror=1")],
+        &["--volume", &place.volume("v", "size=64M,copies=1")],
     );
     node.run(&["bench", "v", "--fill", "--bs", "1M"]);
     // A turn takes fewer requests than that, so the others wait for it.

@@ -25,7 +25,7 @@ fn a_new_node_by_itself_holds_a_volume_of_a_hundred_times_its_disk() {
 #[test]
 fn a_new_cluster_and_a_node_that_joins_hold_a_volume_of_a_hundred_times_their_disks() {
     let cluster = Plan::with(&[]).start(2, 2);
-    cluster.run(1, &["volume", "create", "v", "--size", "100G", "--mirror", "2"]);
+    cluster.run(1, &["volume", "create", "v", "--size", "100G", "--copies", "2"]);
     fill(&cluster.attach(1, "v"), "1");
     cluster.wait_until_healthy();
     let status = cluster.status(1).to_string();
@@ -37,7 +37,7 @@ fn start_fixture(place: &Place) -> Node {
     let (disk, state, volume) = (
         place.str("a.img"),
         place.str("state"),
-        place.volume("v", "size=4M,mirror=1"),
+        place.volume("v", "size=4M,copies=1"),
     );
     Node::start(&["--disk", &disk, "--state", &state, "--volume", &volume])
 }
@@ -83,7 +83,7 @@ fn make_the_fixture() {
 fn the_first_disk_with_a_log_is_read() {
     let place = Place::new();
     unpack(include_bytes!("log.bin"), &place.path(""));
-    assert!(runs(&["disk", "check", &place.str("a.img"), "--json"]).contains("\"clean\""));
+    assert!(runs(&["disk", "verify", &place.str("a.img"), "--json"]).contains("\"clean\""));
     let node = start_fixture(&place);
     for (region, seed) in [(0, 60), (1, 59), (3, 61)] {
         stamps(&place, "--verify-only", region, seed);

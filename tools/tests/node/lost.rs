@@ -30,7 +30,7 @@ fn lost_data_returns_errors_until_it_is_written_again() {
     let place = Place::new();
     let disks = ["a.img", "b.img", "c.img", "d.img", "x.img", "y.img"].map(|name| place.disk(name, "256M"));
     let [a, b, c, d, x, y] = disks.each_ref().map(String::as_str);
-    let (state, volume) = (place.str("state"), place.volume("v", "size=24M,width=6,mirror=2"));
+    let (state, volume) = (place.str("state"), place.volume("v", "size=24M,width=6,copies=2"));
     let flags = ["--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&[&["--disk", a, "--disk", b, "--disk", c, "--disk", d], &flags[..]].concat());

@@ -78,7 +78,7 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
         "--state",
         &place.str("state"),
         "--volume",
-        &place.volume("v", "size=64M,mirror=2"),
+        &place.volume("v", "size=64M,copies=2"),
     ];
     let node = Node::start(&flags);
     let mode = std::fs::metadata(place.path("v.sock"))
@@ -90,7 +90,7 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
     assert_eq!(node.terminate(), Some(0));
     for disk in [&a, &b] {
         let report: serde_json::Value =
-            serde_json::from_str(&runs(&["disk", "check", disk, "--json"])).unwrap();
+            serde_json::from_str(&runs(&["disk", "verify", disk, "--json"])).unwrap();
         assert_eq!(
             (report["verdict"].as_str(), report["closed"].as_bool()),
             (Some("clean"), Some(true)),
@@ -109,7 +109,7 @@ fn a_node_keeps_its_data_over_clean_restarts_and_crashes() {
     assert_eq!(node.terminate(), Some(0));
     damage(&a);
     for (disk, code, verdict) in [(&a, 1, "damaged"), (&b, 0, "clean")] {
-        let output = output(&["disk", "check", disk, "--json"]);
+        let output = output(&["disk", "verify", disk, "--json"]);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(report["verdict"], verdict, "{report}");
@@ -155,11 +155,11 @@ fn errors_say_what_to_do() {
     says(serve(&["--disk", "mem:64M", "--cores", "4095"]), "core");
     says(serve(&["--disk", "mem:64M", "--volume", "v"]), "size");
     says(
-        serve(&["--disk", "mem:64M", "--volume", "v,size=1M,mirror=2"]),
+        serve(&["--disk", "mem:64M", "--volume", "v,size=1M,copies=2"]),
         "failure domains",
     );
     says(
-        serve(&["--disk", "mem:64M", "--volume", "v,size=1M,mirror=4"]),
+        serve(&["--disk", "mem:64M", "--volume", "v,size=1M,copies=4"]),
         "copies",
     );
     says(
@@ -169,7 +169,7 @@ fn errors_say_what_to_do() {
             "--disk",
             "null:64M",
             "--volume",
-            "v,size=1M,mirror=2",
+            "v,size=1M,copies=2",
         ]),
         "copies=1",
     );
@@ -180,14 +180,14 @@ fn errors_say_what_to_do() {
         std::fs::read(&foreign).unwrap().iter().all(|&byte| byte == 7),
         "a refused format must not change the file"
     );
-    let foreign_is = String::from_utf8(output(&["disk", "check", &foreign]).stdout).unwrap();
+    let foreign_is = String::from_utf8(output(&["disk", "verify", &foreign]).stdout).unwrap();
     assert!(!foreign_is.contains("opening"), "{foreign_is}");
     says(foreign_is, "unusable");
     for (absent, what) in [
         (place.str("absent.img"), "absent.img"),
         (foreign.clone(), "foreign.img"),
     ] {
-        let output = output(&["disk", "check", &absent, "--json"]);
+        let output = output(&["disk", "verify", &absent, "--json"]);
         assert_eq!(output.status.code(), Some(2), "{what}");
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(report["verdict"], "unusable", "{what}: {report}");
@@ -218,7 +218,7 @@ fn a_volume_on_a_null_disk_is_served() {
         "--disk",
         "null:1G",
         "--volume",
-        &place.volume("v", "size=1G,mirror=1"),
+        &place.volume("v", "size=1G,copies=1"),
     ]);
     let load = ["--rw", "randrw", "--runtime", "0.2", "--ramp", "0", "--json"];
     let report = runs(&[&["bench", &place.str("v.sock")], &load[..]].concat());
@@ -245,11 +245,11 @@ fn commands_report_results_as_json_and_an_existing_volume_must_match_its_flags()
     assert_eq!(formatted["disk"].as_str().unwrap().len(), 32, "{formatted}");
     let (disk, state) = (place.str("a.img"), place.str("state"));
     let flags = ["--disk", &disk, "--state", &state];
-    let made = "v,size=16M,mirror=1,width=2,unit=64K";
+    let made = "v,size=16M,copies=1,width=2,unit=64K";
     let node = Node::start(&[&flags[..], &["--volume", made]].concat());
     let tell = |arguments: &[&str]| json(node.run(&[arguments, &["--json"]].concat()));
     assert_eq!(
-        tell(&["volume", "create", "w", "--size", "16M", "--mirror", "1"])["volume"],
+        tell(&["volume", "create", "w", "--size", "16M", "--copies", "1"])["volume"],
         "w"
     );
     assert_eq!(
@@ -262,7 +262,7 @@ fn commands_report_results_as_json_and_an_existing_volume_must_match_its_flags()
     assert_eq!(node.terminate(), Some(0));
     for (other, what) in [
         ("v,size=32M", "size"),
-        ("v,mirror=2", "mirror"),
+        ("v,copies=2", "mirror"),
         ("v,width=1", "width"),
         ("v,unit=128K", "unit"),
     ] {
@@ -283,7 +283,7 @@ fn a_disk_and_a_state_directory_can_be_used_by_one_node_only() {
     let node = Node::start(&["--disk", &disk, "--state", &state]);
     assert!(fails(&["serve", "--disk", &disk, "--state", &place.str("other")]).contains("in use"));
     assert!(fails(&["serve", "--disk", "mem:64M", "--state", &state]).contains("in use"));
-    assert!(fails(&["disk", "check", &disk]).contains("in use"));
+    assert!(fails(&["disk", "verify", &disk]).contains("in use"));
     assert!(fails(&["disk", "format", &disk, "--force"]).contains("in use"));
     assert_eq!(node.terminate(), Some(0));
 }
@@ -296,7 +296,7 @@ fn a_volume_can_grow_and_deleting_it_frees_its_space() {
     let empty = free(&node);
     create_unmirrored(&node, "v", "32M", &place.str("v.sock"));
     node.refuses(
-        &["volume", "create", "v", "--size", "32M", "--mirror", "1"],
+        &["volume", "create", "v", "--size", "32M", "--copies", "1"],
         "already",
     );
     bench(&place.str("v.sock"), "--fill --bs 64K");
@@ -324,7 +324,7 @@ fn an_idle_node_sleeps() {
     let place = Place::new();
     let control = place.str("control.sock");
     let volumes: Vec<_> = (0..50)
-        .map(|number| place.volume(&format!("v{number}"), "size=1M,mirror=1"))
+        .map(|number| place.volume(&format!("v{number}"), "size=1M,copies=1"))
         .collect();
     let mut flags = vec!["--disk", "mem:128M", "--control", &control];
     flags.extend(volumes.iter().flat_map(|volume| ["--volume", volume]));
@@ -354,7 +354,7 @@ fn a_reactor_under_load_makes_only_io_uring_enter_calls() {
     let node = serve(
         &place,
         &[&disk],
-        &["--volume", &place.volume("v", "size=64M,mirror=1")],
+        &["--volume", &place.volume("v", "size=64M,copies=1")],
     );
     let socket = place.str("v.sock");
     bench(&socket, "--fill --bs 64K");

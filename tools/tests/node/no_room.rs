@@ -9,7 +9,7 @@ fn a_replica_leaves_a_full_disk_for_one_that_is_added_later() {
         [("a", "128M"), ("small", "32M"), ("c", "128M")].map(|(name, size)| place.disk(name, size));
     let (socket, volume) = (
         place.str("v.sock"),
-        place.volume("v", "size=48M,mirror=2,width=1"),
+        place.volume("v", "size=48M,copies=2,width=1"),
     );
     let node = serve(&place, &[&a, &small], &["--volume", &volume]);
     bench(&socket, "--fill --bs 64K");
@@ -27,7 +27,7 @@ fn a_replica_leaves_a_full_disk_for_one_that_is_added_later() {
 fn a_failed_disk_is_retried_while_the_state_cannot_be_written() {
     let place = Place::new();
     let (a, socket) = (place.disk("a", "128M"), place.str("v.sock"));
-    let volume = place.volume("v", "size=32M,mirror=1");
+    let volume = place.volume("v", "size=32M,copies=1");
     let flags = [
         "--disk",
         &a,

@@ -123,7 +123,7 @@ fn a_copy_since_the_last_opening_is_detected_without_the_file_of_positions() {
 fn a_recent_copy_does_not_hide_what_was_written_after_a_discard() {
     let scene = Scene::new();
     let (node, older) = (scene.begin(&[0, 1]), scene.place.path("older.img"));
-    node.run(&["snapshot", "take", "v", "s"]);
+    node.run(&["snapshot", "create", "v", "s"]);
     scene.fill("1");
     node.run(&["snapshot", "delete", "v", "s"]);
     assert_eq!(node.terminate(), Some(0));

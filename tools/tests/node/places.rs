@@ -160,7 +160,7 @@ fn a_device_is_found_under_another_name() {
     // Programs that change partitions, like udev, are not blocked by a disk in use. Another node is.
     let lock = ["--nonblock", "--shared", &device.0, "true"];
     assert!(Command::new("flock").args(lock).status().unwrap().success());
-    assert!(fails(&["disk", "check", &device.0]).contains("in use"));
+    assert!(fails(&["disk", "verify", &device.0]).contains("in use"));
     assert_eq!(node.terminate(), Some(0));
     for target in [&other, "/nowhere"] {
         leads_to(target);
@@ -179,7 +179,7 @@ fn a_device_is_found_under_another_name() {
 fn a_renamed_volume_keeps_its_socket_also_over_a_restart() {
     let place = Place::new();
     let (disk, state, socket) = (place.disk("a", "256M"), place.str("state"), place.str("v.sock"));
-    let flag = format!("flagged,size=16M,mirror=1,socket={}", place.str("f.sock"));
+    let flag = format!("flagged,size=16M,copies=1,socket={}", place.str("f.sock"));
     let start = || Node::start(&["--disk", &disk, "--state", &state, "--volume", &flag]);
     let node = start();
     node.run(&[
@@ -187,7 +187,7 @@ fn a_renamed_volume_keeps_its_socket_also_over_a_restart() {
         "create",
         "v",
         "--size=64M",
-        "--mirror=1",
+        "--copies=1",
         "--socket",
         &socket,
     ]);

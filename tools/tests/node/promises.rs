@@ -21,7 +21,7 @@ fn status_promises_only_the_redundancy_that_is_there() {
         first.run(&["status"])
     };
     assert!(status(1).contains("Space: none for volumes with two copies"));
-    first.run(&["volume", "create", "single", "--size", "16M", "--mirror", "1"]);
+    first.run(&["volume", "create", "single", "--size", "16M", "--copies", "1"]);
     assert!(!status(1).contains("Warning"));
 
     let token = runs(&["node", "token", "--dir", &place.str("n1")]);

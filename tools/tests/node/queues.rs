@@ -7,7 +7,7 @@ use super::common::{Node, Place, bench, fails, runs, serve_stateless};
 /// Four queues use the same few blocks at the same time. Every read has to return a block as one of the writes made it.
 fn four_queues(cores: &str) {
     let place = Place::new();
-    let volumes = ["v", "w"].map(|name| place.volume(name, "size=64M,mirror=2,queues=4"));
+    let volumes = ["v", "w"].map(|name| place.volume(name, "size=64M,copies=2,queues=4"));
     let node = serve_stateless(
         &place,
         &["mem:256M", "mem:256M"],
@@ -57,7 +57,7 @@ fn four_queues_of_a_device_on_a_node_of_two_reactors() {
 #[test]
 fn a_request_can_have_65_megabytes() {
     let place = Place::new();
-    let volume = place.volume("v", "size=130M,mirror=1");
+    let volume = place.volume("v", "size=130M,copies=1");
     let (control, socket) = (place.str("control.sock"), place.str("v.sock"));
     let node = Node::start(&["--disk", "mem:256M", "--control", &control, "--volume", &volume]);
     let whole = ["--bs", "65M", "--iodepth", "1"];
@@ -75,7 +75,7 @@ fn a_configuration_file_and_flags_start_the_same_node() {
     let file = place.str("node.toml");
     // The last core, because the first one is the default.
     let core = std::thread::available_parallelism().unwrap().get() - 1;
-    let volume = place.volume("v", "size=64M,mirror=2,width=2,unit=64K");
+    let volume = place.volume("v", "size=64M,copies=2,width=2,unit=64K");
     std::fs::write(
         &file,
         format!(
@@ -128,7 +128,7 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
         let flags = flags(options);
         Node::start(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     };
-    let node = start("size=1M,mirror=1");
+    let node = start("size=1M,copies=1");
     bench(&socket, "--fill --bs 64K");
     assert_eq!(node.terminate(), Some(0));
 
@@ -138,7 +138,7 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
     assert!(refused.contains("read-only"), "{refused}");
     assert_eq!(node.terminate(), Some(0));
 
-    let node = start("mirror=1");
+    let node = start("copies=1");
     // Each request covers the whole volume.
     bench(&socket, "--rw trim --bs 1M --runtime 0.2 --ramp 0");
     let not_stamped = fails(&["bench", &socket, "--verify-only", "--bs", "64K"]);

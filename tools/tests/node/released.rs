@@ -1,8 +1,7 @@
 //! Every later program reads what the first release has written, and supports the commands of that release's manual.
 //!
 //! `first-release.bin` has two directories of a node by itself, each with two disks, a mirrored and an unmirrored
-//! volume, and the node's status. One node was stopped cleanly, the other was killed during writes. To make the file
-//! again, run the test `make_the_fixture` with the program of the release in `UNIBODY`.
+//! volume, and the node's status. One node was stopped cleanly, the other was killed during writes.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -46,10 +45,9 @@ const DONE: [(&str, usize, usize, Act); 10] = [
 /// Random writes here were in progress when the node was killed.
 const LOAD: (&str, usize, usize, Act) = ("v", 896, 32, Fill(6));
 
-/// The flags of the node, as in that release's manual.
 fn start(place: &Place) -> Node {
     let volumes =
-        [("v", 2), ("w", 1)].map(|(name, mirror)| place.volume(name, &format!("size=1M,mirror={mirror}")));
+        [("v", 2), ("w", 1)].map(|(name, mirror)| place.volume(name, &format!("size=1M,copies={mirror}")));
     Node::start(&[
         "--disk",
         &place.str("a.img"),
@@ -62,86 +60,6 @@ fn start(place: &Place) -> Node {
         "--volume",
         &volumes[1],
     ])
-}
-
-/// The flags of `unibody bench` for a part of a volume.
-fn part(place: &Place, (volume, at, size, act): (&str, usize, usize, Act)) -> Vec<String> {
-    let socket = place.str(&format!("{volume}.sock"));
-    let (offset, size) = (format!("{}", at << 10), format!("{size}K"));
-    let seed = if let Fill(seed) = act { seed } else { 0 };
-    let flags = [
-        "bench",
-        &socket,
-        "--offset",
-        &offset,
-        "--size",
-        &size,
-        "--seed",
-        &seed.to_string(),
-    ];
-    flags.map(str::to_owned).to_vec()
-}
-
-#[test]
-#[ignore = "needs the program of the release"]
-fn make_the_fixture() {
-    assert!(
-        std::env::var_os("UNIBODY").is_some(),
-        "set UNIBODY to the program of the release"
-    );
-    let all = tempfile::tempdir().unwrap();
-    for ending in ENDINGS {
-        let place = Place::new();
-        for disk in ["a.img", "b.img"] {
-            let disk = place.str(disk);
-            // With the smallest journal the fixture stays small, since it has the former contents of the journal too.
-            runs(&["disk", "format", &disk, "--size", "8M", "--journal", "64K"]);
-        }
-        let node = start(&place);
-        for done in DONE {
-            let mut flags = part(&place, done);
-            match done.3 {
-                Fill(_) => flags.push("--fill".into()),
-                Trim => {
-                    let size = format!("{}K", done.2);
-                    let once = [
-                        "--rw",
-                        "trim",
-                        "--bs",
-                        &size,
-                        "--rate",
-                        "20",
-                        "--runtime",
-                        "0.2",
-                        "--ramp",
-                        "0",
-                    ];
-                    flags.extend(once.map(str::to_owned));
-                }
-            }
-            runs(&flags.iter().map(String::as_str).collect::<Vec<_>>());
-        }
-        std::fs::write(place.path("status.json"), node.run(&["status", "--json"])).unwrap();
-        if ending == "killed" {
-            let load = ["--rw", "randwrite", "--verify", "--runtime", "60", "--ramp", "0"];
-            let mut load = program()
-                .args(part(&place, LOAD))
-                .args(load)
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap();
-            std::thread::sleep(Duration::from_secs(1));
-            node.kill();
-            load.kill().ok();
-            load.wait().unwrap();
-        } else {
-            assert_eq!(node.terminate(), Some(0));
-        }
-        std::fs::rename(place.path(""), all.path().join(ending)).unwrap();
-    }
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/node/first-release.bin");
-    std::fs::write(fixture, pack(all.path())).unwrap();
 }
 
 /// Unpacks one of the two directories.
@@ -195,7 +113,7 @@ fn all_data_of_the_first_release_can_be_read() {
         let place = unpack_fixture(ending);
         let disks = ["a.img", "b.img"].map(|name| place.str(name));
         for disk in &disks {
-            let report: Value = serde_json::from_str(&runs(&["disk", "check", disk, "--json"])).unwrap();
+            let report: Value = serde_json::from_str(&runs(&["disk", "verify", disk, "--json"])).unwrap();
             let found = (report["verdict"].as_str(), report["closed"].as_bool());
             assert_eq!(found, (Some("clean"), Some(ending == "ended")), "{report}");
         }
@@ -213,7 +131,7 @@ fn all_data_of_the_first_release_can_be_read() {
         }
         // A node by itself raises the format of its disks at once.
         let formats = || disks.each_ref().map(|disk| std::fs::read(disk).unwrap()[8]);
-        node.run(&["snapshot", "take", "v", "released"]);
+        node.run(&["snapshot", "create", "v", "released"]);
         runs(&[
             "bench",
             &place.str("v.sock"),
@@ -270,7 +188,7 @@ fn the_first_manual_is_still_right_for_a_node_by_itself() {
     let file = place.str("node.toml");
     let text = format!(
         "cores = [0]\ndisks = [\"{a},domain=a\", \"{b},domain=b\"]\n\
-         volumes = [\"v,size=1M,mirror=2,width=2,unit=256K,queues=4,socket={socket}\"]\nstate = \"{}\"\ncache = \"64M\"\n",
+         volumes = [\"v,size=1M,copies=2,width=2,unit=256K,queues=4,socket={socket}\"]\nstate = \"{}\"\ncache = \"64M\"\n",
         place.str("state")
     );
     std::fs::write(&file, text).unwrap();
@@ -352,7 +270,7 @@ fn the_first_manual_is_still_right_for_a_cluster() {
     ];
     let node = start(&[&["node", "init", "--name", "n1"], &flags[..]].concat());
     let tell = |arguments: &[&str]| json(&node.run(&[arguments, &["--json"]].concat()));
-    tell(&["volume", "create", "web1", "--size", "64M", "--mirror", "1"]);
+    tell(&["volume", "create", "web1", "--size", "64M", "--copies", "1"]);
     std::fs::write(place.path("web1.toml"), VM).unwrap();
     tell(&["vm", "define", &place.str("web1.toml")]);
     assert!(tell(&["volume", "attach", "web1", "--on", "n1"])["socket"].is_string());
@@ -374,7 +292,7 @@ fn the_first_manual_is_still_right_for_a_cluster() {
     assert_eq!(node.terminate(), Some(0));
 
     let node = start(&["node", "run"]);
-    let token = runs(&["node", "token", "--api", "--dir", &home]);
+    let token = runs(&["node", "token", "--for-api", "--dir", &home]);
     for (arguments, api) in [(&["status", "--api", &listen][..], ""), (&["status"], &listen)] {
         let mut command = program();
         command
@@ -425,54 +343,3 @@ readonly = false
 tap = "tap0"
 mac = "52:54:00:12:34:56"
 "#;
-
-/// Checks the arguments of a command without running it: `--help` comes last, and an unknown argument is still an
-/// error.
-#[test]
-fn all_command_lines_of_the_first_manual_are_accepted() {
-    for line in COMMANDS.lines() {
-        let words: Vec<_> = line.split_whitespace().chain(["--help"]).collect();
-        assert!(runs(&words).contains("Usage:"), "{line}");
-    }
-    let wrong = output(&["status", "--nothing", "--help"]);
-    assert!(
-        !wrong.status.success(),
-        "an unknown argument must be an error even with --help"
-    );
-}
-
-const COMMANDS: &str = "\
-node init --dir D --listen 127.0.0.1:7400 --domain rack --disk a.img --out-after 1800 --json
-node join TOKEN --dir D --name again --disk a.img
-node join - --dir D
-node run --dir D --json
-node token --dir D
-node token --api
-node drain NAME --wait
-node drain NAME --off
-node remove NAME
-status --api HOST:7400
-status --node-dir D
-status --control SOCKET --json
-disk format PATH --size 8G --force
-disk check PATH
-disk add PATH
-disk remove ID
-disk remove ID --lost
-disk fail PATH --force
-disk return PATH
-disk replace OLD NEW --lost
-volume create NAME --size 1G --mirror 2 --socket PATH
-volume attach NAME --on NODE
-volume attach NAME --socket PATH
-vm define web1.toml
-vm start web1.toml --vmm qemu
-vm stop web1 --timeout 60
-vm kill web1
-vm pause web1
-vm resume web1
-vm status web1
-vm add-volume web1 data
-vm remove-volume web1 data
-vm swap web1 --to qemu
-serve --config node.toml --state D --control SOCKET";

@@ -1,4 +1,4 @@
-//! The copies of a volume on a node by itself: blocks with equal checksums, `volume verify` and `volume set --mirror`.
+//! The copies of a volume on a node by itself: blocks with equal checksums, `volume verify` and `volume set --copies`.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -99,7 +99,7 @@ fn a_lost_write_of_a_block_that_ends_with_its_crc_32c_is_noticed_with_one_copy()
         block
     });
     let scene = Scene::new();
-    let flag = scene.place.volume("v", "size=1M,mirror=1");
+    let flag = scene.place.volume("v", "size=1M,copies=1");
     let start = || scene.start_with(&[0], &["--volume", &flag]);
     let connect = || Client::connect(Path::new(&scene.socket), 1, BLOCK).unwrap();
     let (node, mut client) = (start(), connect());
@@ -125,7 +125,7 @@ fn a_lost_write_of_a_block_that_ends_with_its_crc_32c_is_noticed_with_one_copy()
 fn diverged(scene: &Scene) -> Node {
     let node = scene.begin(&[0, 1]);
     (0..3).for_each(|number| write(scene, number, number as u8 + 1));
-    node.run(&["snapshot", "take", "v", "old"]);
+    node.run(&["snapshot", "create", "v", "old"]);
     assert_eq!(verify(scene, &[]), (0, "volume v: no copies differ\n".into()));
     assert_eq!(node.terminate(), Some(0));
     replace(&scene.disks[1], 1, 11);
@@ -192,7 +192,7 @@ fn a_block_that_was_written_since_is_not_put_back() {
 fn no_copy_is_overwritten_before_it_is_saved_and_the_next_backup_reads_it_again() {
     let scene = Scene::new();
     let node = diverged(&scene);
-    node.run(&["snapshot", "take", "v", "new"]);
+    node.run(&["snapshot", "create", "v", "new"]);
     let changes = || {
         let request =
             serde_json::json!({"command": "snapshots", "name": "v", "action": {"changes": ["new", "old"]}});
@@ -217,12 +217,12 @@ fn no_copy_is_overwritten_before_it_is_saved_and_the_next_backup_reads_it_again(
 #[test]
 fn a_volume_gains_and_loses_copies_and_its_flag_still_starts_the_node() {
     let scene = Scene::new();
-    let flag = scene.place.volume("v", "size=64M,mirror=1");
+    let flag = scene.place.volume("v", "size=64M,copies=1");
     let node = scene.start_with(&[0], &["--volume", &flag]);
     write(&scene, 0, 1);
-    node.refuses(&["volume", "set", "v", "--mirror", "2"], "2 failure domains");
+    node.refuses(&["volume", "set", "v", "--copies", "2"], "2 failure domains");
     node.run(&["disk", "add", &scene.disks[1]]);
-    node.run(&["volume", "set", "v", "--mirror", "2"]);
+    node.run(&["volume", "set", "v", "--copies", "2"]);
     write(&scene, 1, 2);
     let has_copies = |copies: u64| {
         move |status: &Value| {
@@ -235,7 +235,7 @@ fn a_volume_gains_and_loses_copies_and_its_flag_still_starts_the_node() {
     let node = scene.start_with(&[0], &["--volume", &flag]);
     node.wait("two copies", has_copies(2));
     node.run(&["disk", "fail", &scene.disks[0]]);
-    node.run(&["volume", "set", "v", "--mirror", "1"]);
+    node.run(&["volume", "set", "v", "--copies", "1"]);
     node.wait("one copy", has_copies(1));
     assert_eq!(read(&scene, &node, &[]), [1, 2, 0]);
 }

@@ -13,7 +13,7 @@ fn a_volume_created_by_a_command_is_served_after_a_crash() {
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
     let flags = ["--disk", &a, "--state", &state];
     let (socket, other) = (place.str("q4.sock"), place.str("other.sock"));
-    let create = ["volume", "create", "q4", "--size", "64M", "--mirror", "1"];
+    let create = ["volume", "create", "q4", "--size", "64M", "--copies", "1"];
     let node = Node::start(&flags);
     node.run(&[&create[..], &["--socket", &socket, "--queues", "4"]].concat());
     bench(&socket, "--fill --bs 64K");
@@ -84,7 +84,7 @@ fn a_disk_added_by_a_command_is_opened_after_a_crash() {
 fn a_node_starts_with_the_flags_from_before_a_disk_was_replaced() {
     let scene = Scene::new();
     let [_, b, c] = scene.disks.each_ref().map(String::as_str);
-    let volume = scene.place.volume("v", "size=64M,mirror=2");
+    let volume = scene.place.volume("v", "size=64M,copies=2");
     let start = || scene.start_with(&[0, 1], &["--volume", &volume]);
     let wait_for = |node: &Node, second: &str| {
         node.wait(
@@ -125,7 +125,7 @@ fn a_node_starts_with_the_flags_from_before_a_disk_was_replaced() {
 fn a_disk_without_its_flag_is_missing_and_can_be_returned_or_replaced() {
     let scene = Scene::new();
     let [_, b, c] = scene.disks.each_ref().map(String::as_str);
-    let volume = scene.place.volume("v", "size=64M,mirror=2");
+    let volume = scene.place.volume("v", "size=64M,copies=2");
     let start = |disks: &[usize]| scene.start_with(disks, &["--volume", &volume]);
     let node = start(&[0, 1]);
     scene.fill("1");
@@ -215,7 +215,7 @@ fn a_volume_is_not_created_if_its_socket_can_not_be() {
     let place = Place::new();
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
     let node = Node::start(&["--disk", &a, "--state", &state]);
-    let create = ["volume", "create", "w", "--size", "64M", "--mirror", "1"];
+    let create = ["volume", "create", "w", "--size", "64M", "--copies", "1"];
     node.refuses(&[&create[..], &["--socket", &a]].concat(), "not a socket");
     assert_eq!(node.status()["volumes"].as_array().unwrap().len(), 0);
     node.run(&create);
@@ -225,7 +225,7 @@ fn a_volume_is_not_created_if_its_socket_can_not_be() {
         "--disk",
         "mem:64M",
         "--volume",
-        "v,size=1M,mirror=1,queues=0",
+        "v,size=1M,copies=1,queues=0",
     ]);
     assert!(none.contains("1 to 64 queues"), "{none}");
 }
@@ -234,7 +234,7 @@ fn a_volume_is_not_created_if_its_socket_can_not_be() {
 fn a_resized_volume_is_served_with_its_old_flags() {
     let place = Place::new();
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
-    let volume = place.volume("v", "size=32M,mirror=1");
+    let volume = place.volume("v", "size=32M,copies=1");
     let flags = ["--disk", &a, "--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
@@ -254,7 +254,7 @@ fn a_missing_directory_for_sockets_is_created() {
     let place = Place::new();
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
     let socket = place.str("run/unibody/v.sock");
-    let volume = format!("v,size=32M,mirror=1,socket={socket}");
+    let volume = format!("v,size=32M,copies=1,socket={socket}");
     for _ in 0..2 {
         let node = Node::start(&["--disk", &a, "--state", &state, "--volume", &volume]);
         fill(&socket, "1");
@@ -267,7 +267,7 @@ fn a_missing_directory_for_sockets_is_created() {
 fn a_volume_is_served_as_soon_as_its_owner_can_be_recorded() {
     let place = Place::new();
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
-    let volume = place.volume("v", "size=32M,mirror=1");
+    let volume = place.volume("v", "size=32M,copies=1");
     let flags = ["--disk", &a, "--state", &state, "--volume", &volume];
     let socket = place.str("v.sock");
     let node = Node::start(&flags);
@@ -281,7 +281,7 @@ fn a_volume_is_served_as_soon_as_its_owner_can_be_recorded() {
     assert!(reason.contains("state.json"), "{status:#}");
     for refused in [
         &["volume", "delete", "v"][..],
-        &["volume", "create", "w", "--size", "1M", "--mirror", "1"],
+        &["volume", "create", "w", "--size", "1M", "--copies", "1"],
     ] {
         node.refuses(refused, "state");
     }
@@ -321,7 +321,7 @@ fn a_front_end_that_reconnects_once_and_at_once_finds_the_next_process() {
     let names: Vec<_> = (0..32).map(|number| format!("v{number}")).collect();
     let volumes: Vec<_> = names
         .iter()
-        .map(|name| place.volume(name, "size=4M,mirror=1"))
+        .map(|name| place.volume(name, "size=4M,copies=1"))
         .collect();
     let mut flags = vec!["--disk", &disk, "--state", &state];
     flags.extend(volumes.iter().flat_map(|volume| ["--volume", volume]));

@@ -136,7 +136,7 @@ fn a_code_that_was_turned_off_since_the_backup_leaves_no_errors() {
 fn a_volume_that_was_restored_to_a_snapshot_since_the_backup_is_held_back() {
     let scene = backed_up(&[0, 1]);
     let node = scene.start(&[0, 1]);
-    node.run(&["snapshot", "take", "v", "good"]);
+    node.run(&["snapshot", "create", "v", "good"]);
     scene.fill("2");
     when_unused(&node, &["snapshot", "restore", "v", "good"]);
     scene.verify("1");

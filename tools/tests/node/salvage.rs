@@ -14,10 +14,10 @@ fn cannot_read(socket: &str) {
 fn outdated(scene: &Scene) -> Node {
     let node = scene.begin(&[0, 1]);
     scene.fill("1");
-    node.run(&words("snapshot take v early"));
+    node.run(&words("snapshot create v early"));
     node.run(&["disk", "fail", &scene.disks[1]]);
     scene.fill("2");
-    node.run(&words("snapshot take v late"));
+    node.run(&words("snapshot create v late"));
     node.refuses(&words("volume salvage v --yes"), "nothing to salvage");
     node.run(&["disk", "fail", &scene.disks[0], "--force"]);
     node
@@ -150,7 +150,7 @@ fn an_export_does_not_take_the_holes_of_a_withheld_copy_for_zeros() {
     node.run(&["disk", "fail", a, "--force"]);
     node.run(&["disk", "return", b]);
     node.run(&["disk", "replace", a, c, "--lost"]);
-    node.run(&words("snapshot take v s"));
+    node.run(&words("snapshot create v s"));
     let export = [
         "volume",
         "export",

@@ -37,7 +37,7 @@ fn empty_disk(place: &Place, name: &str) -> String {
 }
 
 fn is_formatted(disk: &str) -> bool {
-    output(&["disk", "check", disk]).status.success()
+    output(&["disk", "verify", disk]).status.success()
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_person_is_asked_for_the_address_of_the_page_and_the_cluster_needs_no_rotati
         assert!(said.contains(text), "{said}");
     }
     let _node = unibody_harness::Owned::ready(program().args(["node", "run", "--dir", &dir]));
-    let token = runs(&["node", "token", "--api", "--dir", &dir]);
+    let token = runs(&["node", "token", "--for-api", "--dir", &dir]);
     let status = stdout(
         program()
             .args(["status", "--api", &web])
@@ -151,7 +151,7 @@ fn the_wizard_encrypts_its_disks_together_and_hands_out_their_key() {
         "{asked}"
     );
     for disk in [a, b, c] {
-        assert!(fails(&["disk", "check", &disk]).contains("only a node has its key"));
+        assert!(fails(&["disk", "verify", &disk]).contains("only a node has its key"));
     }
     let key = result["recovery_key"].as_str().unwrap();
     assert!(asked.contains(key) && key.parse::<unibody_control::ledger::RecoveryKey>().is_ok());
@@ -237,7 +237,7 @@ fn a_setup_with_a_disk_that_has_the_data_of_another_node_fails() {
     let place = Place::new();
     let (address, disk) = (free_address(), empty_disk(&place, "disk"));
     runs(&["disk", "format", &disk]);
-    let (volume, control) = (place.volume("v", "size=4M,mirror=1"), place.str("control.sock"));
+    let (volume, control) = (place.volume("v", "size=4M,copies=1"), place.str("control.sock"));
     let node = serve(&place, &[&disk], &["--volume", &volume, "--control", &control]);
     bench(&place.str("v.sock"), "--fill");
     drop(node);
@@ -269,7 +269,7 @@ fn a_node_that_is_ready_has_its_disk_and_its_volumes() {
         node
     };
     let node = start(&["node", "init", "--listen", &address, "--disk", &disk]);
-    node.run(&["volume", "create", "v", "--size", "4M", "--mirror", "1"]);
+    node.run(&["volume", "create", "v", "--size", "4M", "--copies", "1"]);
     let socket = node.run(&["volume", "attach", "v"]);
     node.kill();
     let node = start(&["node", "run"]);

@@ -94,7 +94,7 @@ fn a_snapshot_keeps_its_content_over_writes_a_crash_and_a_rebuild_and_its_deleti
     let node = scene.start(&[0, 1]);
     let mut model = create(&scene, &node, 8 * MIB);
     paint(&scene.socket, &mut model, 0, 4 * MIB, 1);
-    node.run(&["snapshot", "take", "v", "one"]);
+    node.run(&["snapshot", "create", "v", "one"]);
     assert_eq!(used(&node.status()), 8 << 20, "nothing is copied");
     assert_eq!(
         disk_format(&scene.disks[0]),
@@ -105,7 +105,7 @@ fn a_snapshot_keeps_its_content_over_writes_a_crash_and_a_rebuild_and_its_deleti
     paint(&scene.socket, &mut model, 512, MIB - 1024, 2);
     paint(&scene.socket, &mut model, 2 * MIB + 4096, 4096, 0);
     assert_eq!(disk_format(&scene.disks[0]), 5);
-    node.run(&["snapshot", "take", "v", "two"]);
+    node.run(&["snapshot", "create", "v", "two"]);
     let two = model.clone();
     paint(&scene.socket, &mut model, 4096, 4096, 3);
     let snapshots = &list(&node, "v")["snapshots"];
@@ -147,7 +147,7 @@ fn a_snapshot_keeps_its_content_over_writes_a_crash_and_a_rebuild_and_its_deleti
     });
     check(&scene.place, &node, &["v"], &model);
     assert_eq!(node.terminate(), Some(0));
-    let report: Value = serde_json::from_str(&runs(&["disk", "check", &scene.disks[2], "--json"])).unwrap();
+    let report: Value = serde_json::from_str(&runs(&["disk", "verify", &scene.disks[2], "--json"])).unwrap();
     assert_eq!(report["extents"], 64, "{report}");
 }
 
@@ -157,7 +157,7 @@ fn a_restore_can_be_undone_and_is_refused_while_the_volume_is_in_use() {
     let node = scene.start(&[0, 1]);
     let mut model = create(&scene, &node, 2 * MIB);
     paint(&scene.socket, &mut model, 0, MIB, 1);
-    node.run(&["snapshot", "take", "v", "good"]);
+    node.run(&["snapshot", "create", "v", "good"]);
     let mut good = model.clone();
     node.run(&["volume", "resize", "v", "--size", "3M"]);
     model.resize(3 * MIB, 0);
@@ -168,7 +168,7 @@ fn a_restore_can_be_undone_and_is_refused_while_the_volume_is_in_use() {
     node.refuses(&["snapshot", "restore", "v", "good"], "in use");
     drop(guest);
     node.refuses(&["snapshot", "restore", "v", "typo"], "no snapshot typo");
-    node.refuses(&["snapshot", "take", "v", "good"], "already");
+    node.refuses(&["snapshot", "create", "v", "good"], "already");
     when_unused(&node, &["snapshot", "restore", "v", "good"]);
     check(&scene.place, &node, &["v"], &good);
     paint(&scene.socket, &mut good, 1024, 512, 3);
@@ -246,11 +246,11 @@ fn a_disk_that_snapshots_fill_keeps_them_and_refuses_further_ones() {
     create_unmirrored(&node, "v", &share(60).to_string(), &socket);
     let mut model = vec![0; share(60)];
     paint(&socket, &mut model, 0, share(60), 1);
-    node.run(&["snapshot", "take", "v", "a", "--for", "1d"]);
+    node.run(&["snapshot", "create", "v", "a", "--for", "1d"]);
     paint(&socket, &mut model, 0, share(87) - share(60), 2);
-    node.refuses(&["snapshot", "take", "v", "b"], "85 %");
+    node.refuses(&["snapshot", "create", "v", "b"], "85 %");
     node.refuses(&["volume", "clone", "v", "c", "--snapshot", "a"], "85 %");
-    node.run(&["snapshot", "take", "v", "b", "--for", "1d"]);
+    node.run(&["snapshot", "create", "v", "b", "--for", "1d"]);
     check(&place, &node, &["v", "--snapshot", "b"], &model);
     assert_eq!(list(&node, "v")["snapshots"].as_array().unwrap().len(), 2);
     node.run(&["snapshot", "delete", "v", "a"]);
@@ -258,9 +258,9 @@ fn a_disk_that_snapshots_fill_keeps_them_and_refuses_further_ones() {
     check(&place, &node, &["v"], &model);
 
     node.wait("the space is freed", |status| used(status) <= share(61) as u64);
-    node.run(&["snapshot", "take", "v", "kept"]);
+    node.run(&["snapshot", "create", "v", "kept"]);
     paint(&socket, &mut model.clone(), 0, share(93) - share(60), 4);
-    node.refuses(&["snapshot", "take", "v", "c", "--for", "1d"], "90 %");
+    node.refuses(&["snapshot", "create", "v", "c", "--for", "1d"], "90 %");
     when_unused(&node, &["snapshot", "restore", "v", "kept", "--discard"]);
     node.wait("what was left is freed", |status| {
         used(status) <= share(61) as u64
@@ -273,7 +273,7 @@ fn a_schedule_takes_snapshots_and_an_expired_one_goes() {
     let scene = Scene::new();
     let node = scene.start(&[0, 1]);
     create(&scene, &node, MIB);
-    node.run(&["snapshot", "take", "v", "brief", "--for", "1s"]);
+    node.run(&["snapshot", "create", "v", "brief", "--for", "1s"]);
     node.refuses(&["snapshot", "schedule", "v", "--hourly", "201"], "200");
     node.run(&["snapshot", "schedule", "v", "--weekly", "1"]);
     assert_eq!(
@@ -294,7 +294,7 @@ fn a_restored_state_doubts_a_snapshot_that_was_deleted_after_its_backup() {
     let node = scene.start(&[0, 1]);
     let mut model = create(&scene, &node, MIB);
     paint(&scene.socket, &mut model, 0, MIB, 1);
-    node.run(&["snapshot", "take", "v", "gone"]);
+    node.run(&["snapshot", "create", "v", "gone"]);
     paint(&scene.socket, &mut model, 0, 4096, 2);
     let backup = pack(&scene.place.path("state"));
     node.run(&["snapshot", "delete", "v", "gone"]);
@@ -319,7 +319,7 @@ fn older_data_does_not_show_when_records_on_two_branches_are_lost() {
     let (node, mut model) = (start(), vec![0; MIB]);
     create_unmirrored(&node, "v", "1M", &socket);
     paint(&socket, &mut model, 0, 4096, 1);
-    node.run(&["snapshot", "take", "v", "first"]);
+    node.run(&["snapshot", "create", "v", "first"]);
     paint(&socket, &mut model, 0, 4096, 2);
     when_unused(&node, &["snapshot", "restore", "v", "first"]);
     paint(&socket, &mut model, 0, 4096, 3);
@@ -374,7 +374,7 @@ fn make_the_fixture() {
     for (n, (at, len, byte)) in PAINTED.into_iter().enumerate() {
         paint(&socket, &mut model, at, len, byte);
         match n {
-            0 | 1 => drop(node.run(&["snapshot", "take", "v", &format!("s{n}")])),
+            0 | 1 => drop(node.run(&["snapshot", "create", "v", &format!("s{n}")])),
             2 => when_unused(&node, &["snapshot", "restore", "v", "s0"]),
             _ => drop(node.run(&["volume", "clone", "v", "c"])),
         }

@@ -19,7 +19,7 @@ fn blank(place: &Place, name: &str) -> std::fs::File {
 /// Kills the node under load, again and again. What was flushed has to be there, and the disk has to pass its check.
 fn survives_crashes(place: &Place, disk: &str) {
     let config = place.str("spdk.json");
-    let (socket, volume) = (place.str("v.sock"), place.volume("v", "size=64M,mirror=1"));
+    let (socket, volume) = (place.str("v.sock"), place.volume("v", "size=64M,copies=1"));
     runs(&["disk", "format", disk, "--spdk-config", &config]);
     let start = || serve(place, &[disk], &["--volume", &volume, "--spdk-config", &config]);
     let mut node = start();
@@ -49,7 +49,7 @@ fn survives_crashes(place: &Place, disk: &str) {
     }
     node.run(&["volume", "delete", "v"]);
     assert_eq!(node.terminate(), Some(0));
-    runs(&["disk", "check", disk, "--spdk-config", &config]);
+    runs(&["disk", "verify", disk, "--spdk-config", &config]);
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn work(place: &Place, vmm: VmmKind) -> Worker {
 fn requests_survive_a_restart(vmm: VmmKind) {
     let place = Place::new();
     let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
-    let volume = place.volume("v", "size=64M,mirror=1");
+    let volume = place.volume("v", "size=64M,copies=1");
     let flags = [
         "--faults", "--disk", &disk, "--state", &state, "--volume", &volume,
     ];
@@ -103,7 +103,7 @@ fn a_paused_guest_continues_after_a_restart_of_the_data_plane() {
         }
         let place = Place::new();
         let (disk, state) = (place.disk("a.img", "256M"), place.str("state"));
-        let volume = place.volume("v", "size=64M,mirror=1");
+        let volume = place.volume("v", "size=64M,copies=1");
         let flags = ["--disk", &disk, "--state", &state, "--volume", &volume];
         let node = Node::start(&flags);
         let worker = work(&place, vmm);
@@ -127,7 +127,7 @@ fn a_vm_with_more_queues_than_its_volume_is_refused() {
     std::fs::write(place.path("guest"), guest::KERNEL).unwrap();
     let (control, volume) = (
         place.str("c.sock"),
-        place.volume("v", "size=64M,mirror=1,queues=2"),
+        place.volume("v", "size=64M,copies=1,queues=2"),
     );
     let node = Node::start(&["--disk", "mem:128M", "--control", &control, "--volume", &volume]);
     let vmm = VmmKind::Qemu.adapter(RuntimeRoot::new(place.path("run")));
@@ -167,7 +167,7 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
     )
     .unwrap();
     let (a, state) = (place.disk("a.img", "256M"), place.str("state"));
-    let volume = place.volume("v", "size=64M,mirror=1");
+    let volume = place.volume("v", "size=64M,copies=1");
     let flags = ["--disk", &a, "--state", &state, "--volume", &volume];
     let node = Node::start(&flags);
     let root = place.str("run");
@@ -207,7 +207,7 @@ fn a_vm_keeps_running_after_vm_start_exits_and_the_node_is_killed() {
             other.unwrap()["error"]
         );
     } else {
-        let swapped = json(&["swap", "hold", "--to", "cloud-hypervisor", "--timeout", "1"]);
+        let swapped = json(&["swap", "hold", "--vmm", "cloud-hypervisor", "--timeout", "1"]);
         assert_eq!(swapped["stopped"], "killed", "this guest ignores the button");
         assert_eq!(json(&["status", "hold"])["vmm"], "cloud-hypervisor");
         node.wait("both volumes are in use", |status| {

@@ -7,6 +7,9 @@ use unibody_vmm_adapter::VmmKind;
 
 use super::common::{Cluster, can_run, vm};
 
+mod slow {
+    use super::*;
+
 #[test]
 fn the_balancer_moves_a_guest_that_breaks_its_rule_and_says_why() {
     if !can_run(VmmKind::Qemu) {
@@ -41,4 +44,5 @@ fn the_balancer_moves_a_guest_that_breaks_its_rule_and_says_why() {
     );
     cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");
     assert!(cluster.guest_is_silent("web"), "it has booted again");
+}
 }

@@ -39,7 +39,7 @@ fn tool(dir: &Path, line: &str) {
 
 /// The arguments that create a stopped, emulated VM without a network.
 fn create<'a>(name: &'a str, memory: &'a str, more: &[&'a str]) -> Vec<&'a str> {
-    let common = "--disk 64M --network none --accelerator tcg --no-start".split(' ');
+    let common = "--disk-size 64M --network none --accelerator tcg --no-start".split(' ');
     [
         &["vm", "create", name, "--memory", memory],
         more,
@@ -92,7 +92,7 @@ fn the_debian_installer_boots_by_uefi_and_is_typed_into_over_vnc() {
         &create(
             "new",
             "1G",
-            &["--iso", iso.to_str().unwrap(), "--uefi", "--no-ha"],
+            &["--iso", iso.to_str().unwrap(), "--uefi", "--ha=off"],
         ),
     );
     cluster.run(1, &["vm", "start", "new", "--on", "n2"]);
@@ -189,7 +189,7 @@ fn uefi_variables_follow_the_vm_to_another_node_and_back_to_a_snapshot() {
     // The first node must not trust the file that it had before the move.
     cluster.run(1, &["vm", "start", "a", "--on", "n1"]);
     cluster.console_dialog(1, "a", &[("Shell>", &get), ("C0 FF EE", "")]);
-    cluster.run(1, &["snapshot", "take", "a", "s"]);
+    cluster.run(1, &["snapshot", "create", "a", "s"]);
     cluster.console_dialog(1, "a", &[("", &(set("4c6174657221") + &get)), ("65 72 21", "")]);
     for (snapshot, is_later) in [("s", false), ("before-restore", true)] {
         cluster.run(1, &["vm", "kill", "a"]);
@@ -214,7 +214,7 @@ fn a_variable_that_the_firmware_has_set_outlasts_the_loss_of_its_machine() {
         return;
     }
     let mut cluster = Cluster::start(1, "256M");
-    cluster.run(1, &create("a", "256M", &["--uefi", "--mirror=1"]));
+    cluster.run(1, &create("a", "256M", &["--uefi", "--copies=1"]));
     cluster.run(1, &words("vm start a"));
     cluster.console_dialog(1, "a", &[("Shell>", "")]);
     // A save takes seconds now, so one that the guest had not waited for would come too late.
@@ -256,7 +256,7 @@ fn new_variables_have_the_keys_of_2023_and_a_vm_with_older_ones_is_told_how_to_g
     };
     cluster.run(
         1,
-        &create("a", "256M", &["--uefi", "--secure-boot", "--mirror=1"]),
+        &create("a", "256M", &["--uefi", "--secure-boot", "--copies=1"]),
     );
     assert!(!start().contains("Secure Boot"));
     cluster.console_shows(1, "a", "BdsDxe");
@@ -276,7 +276,7 @@ fn new_variables_have_the_keys_of_2023_and_a_vm_with_older_ones_is_told_how_to_g
     );
     assert_eq!(keys_in(&file), [false; 3], "a TPM may have measured them");
 
-    cluster.run(1, &words("volume create keys --size 4M --mirror 1"));
+    cluster.run(1, &words("volume create keys --size 4M --copies 1"));
     let mut edit = cluster.command(1, &words("vm edit a"));
     stdout(edit.env_remove("VISUAL").env("EDITOR", "sed -i s/a.uefi/keys/"));
     cluster.run(1, &words("vm kill a"));
@@ -296,7 +296,7 @@ fn the_machine_for_windows_11_starts_and_migrates() {
     }
     .start(2, 2);
     cluster.shell("yes medium | head -c 1M >cd.iso");
-    let line = words("vm create a --windows --uefi --memory 256M --disk 64M --no-ha --no-start --iso");
+    let line = words("vm create a --windows --uefi --memory 256M --disk-size 64M --ha=off --no-start --iso");
     cluster.run(1, &[&line[..], &[&cluster.str("cd.iso")]].concat());
     assert!(
         cluster
@@ -319,7 +319,7 @@ fn the_machine_for_windows_11_starts_and_migrates() {
     cluster.move_vm("a", 2);
     assert_eq!(devices(2), before);
     // Only a restore tells the guest that its disk has gone back.
-    cluster.run(1, &words("snapshot take a s"));
+    cluster.run(1, &words("snapshot create a s"));
     cluster.run(1, &words("vm kill a"));
     cluster.run_after(1, &words("snapshot restore a s"), "in use");
     cluster.start_vm(2, "a").unwrap();

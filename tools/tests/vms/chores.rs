@@ -12,10 +12,10 @@ fn a_backup_goes_over_its_own_vm_and_that_can_be_undone() {
     let run = |line: &str| cluster.run_after(1, &words(line), "in use");
     let data = |mode, seed, size| stamps(&cluster.attach(1, "a"), mode, seed, size);
     cluster.share_repository(&cluster);
-    run("vm create a --disk 16M --memory 64M --network none --no-start");
+    run("vm create a --disk-size 16M --memory 64M --network none --no-start");
     data("--fill", "1", "4M");
     run(&format!("volume export a {}", cluster.str("then.raw")));
-    run("backup run a");
+    run("backup create a");
     run("volume resize a --size 40M");
     data("--fill", "2", "36M");
     run("vm set a --protect on --tags büro,倉庫 --notes=Grüße");
@@ -25,11 +25,11 @@ fn a_backup_goes_over_its_own_vm_and_that_can_be_undone() {
     run("vm rename a b");
     run("vm set b --protect off");
     assert_eq!(vm(&cluster.status(2), "b")["tags"][1], "倉庫");
-    run("vm create c --disk 16M --memory 64M --network none --no-start");
+    run("vm create c --disk-size 16M --memory 64M --network none --no-start");
     run("vm rename c a");
     cluster.refuses(1, &words("backup restore a --replace"), "another VM");
 
-    run("backup restore a --replace --as b");
+    run("backup restore a --replace --name b");
     run(&format!("volume export a {}", cluster.str("now.raw")));
     cluster.shell("truncate -s 40M then.raw; cmp then.raw now.raw");
     let list = cluster.json(1, &words("snapshot list b"));
@@ -43,12 +43,52 @@ fn a_backup_goes_over_its_own_vm_and_that_can_be_undone() {
     cluster.shell("pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack; dd if=/dev/zero of=$pack bs=1 count=64 seek=$(($(wc -c <$pack) / 2)) conv=notrunc");
     cluster.refuses(
         1,
-        &words("backup restore a --replace --as b"),
+        &words("backup restore a --replace --name b"),
         "is as it was before",
     );
     data("--verify-only", "2", "36M");
     assert!(vm(&cluster.status(1), "b")["restoring"].is_null());
 }
+
+#[test]
+fn a_renamed_volume_keeps_its_data_its_place_in_the_vm_and_its_backups() {
+    let cluster = Cluster::start(2, "256M");
+    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+    let data = |volume, mode, seed| stamps(&cluster.attach(1, volume), mode, seed, "4M");
+    cluster.share_repository(&cluster);
+    run("vm create a --disk-size 16M --memory 64M --network none --no-start");
+    run("volume create logs --size 16M");
+    run("vm add-volume a logs");
+    data("a", "--fill", "1");
+    data("logs", "--fill", "2");
+    run("backup create a");
+    run("volume clone a copy");
+    let definition = || cluster.run(2, &words("vm show a"));
+    let before = definition();
+
+    // The two volumes exchange their names.
+    for line in ["a spare", "logs a", "spare logs"] {
+        run(&format!("volume rename {line}"));
+    }
+    data("logs", "--verify-only", "1");
+    data("copy", "--verify-only", "1");
+    assert_eq!(vm(&cluster.status(2), "a")["volumes"][0], "logs");
+    data("logs", "--fill", "3");
+    run("backup restore a --replace");
+    data("logs", "--verify-only", "1");
+    data("a", "--verify-only", "2");
+
+    for line in ["a spare", "logs a", "spare logs"] {
+        run(&format!("volume rename {line}"));
+    }
+    assert_eq!(definition(), before);
+    run("vm rename a x");
+    run("volume rename a x");
+    run("vm create a --disk-size 16M --memory 64M --network none --no-start");
+}
+
+mod slow {
+    use super::*;
 
 #[test]
 fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
@@ -57,19 +97,19 @@ fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
     let restoring = || vm(&cluster.status(1), "a")["restoring"].clone();
     // What a restore leaves behind when it is killed.
     let interrupt = |snapshot: &str, volume: &str| {
-        run(&format!("snapshot take a {snapshot}"));
+        run(&format!("snapshot create a {snapshot}"));
         let step = RestoreStep {
             generation: 1,
             snapshot: Some(snapshot.into()),
             volumes: vec![volume.into()],
         };
-        Client::new(&cluster.address(1), &cluster.token(&["--api"]))
+        Client::new(&cluster.address(1), &cluster.token(&["--for-api"]))
             .mark_restore("a", &step)
             .unwrap();
     };
     cluster.share_repository(&cluster);
-    run("vm create a --disk 16M --memory 64M --network none --no-start");
-    run("backup run a");
+    run("vm create a --disk-size 16M --memory 64M --network none --no-start");
+    run("backup create a");
     interrupt("first", "a");
     for line in ["volume export a -", "volume attach a"] {
         cluster.refuses(1, &words(line), "has not finished");
@@ -99,51 +139,15 @@ fn a_restore_that_would_fill_the_disks_is_undone_before_it_costs_a_snapshot() {
     let data = |mode, seed| stamps(&cluster.attach(1, "a"), mode, seed, &format!("{mib}M"));
     cluster.share_repository(&cluster);
     run(&format!(
-        "vm create a --disk {mib}M --memory 64M --network none --no-start"
+        "vm create a --disk-size {mib}M --memory 64M --network none --no-start"
     ));
     data("--fill", "1");
-    run("backup run a");
-    run("snapshot take a healthy --for 1d");
+    run("backup create a");
+    run("snapshot create a healthy --for 1d");
     data("--fill", "2");
     cluster.refuses(1, &words("backup restore a --replace"), "would become 90 % full");
     data("--verify-only", "2");
     run("snapshot restore a healthy --discard");
     data("--verify-only", "1");
 }
-
-#[test]
-fn a_renamed_volume_keeps_its_data_its_place_in_the_vm_and_its_backups() {
-    let cluster = Cluster::start(2, "256M");
-    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
-    let data = |volume, mode, seed| stamps(&cluster.attach(1, volume), mode, seed, "4M");
-    cluster.share_repository(&cluster);
-    run("vm create a --disk 16M --memory 64M --network none --no-start");
-    run("volume create logs --size 16M");
-    run("vm add-volume a logs");
-    data("a", "--fill", "1");
-    data("logs", "--fill", "2");
-    run("backup run a");
-    run("volume clone a copy");
-    let definition = || cluster.run(2, &words("vm show a"));
-    let before = definition();
-
-    // The two volumes exchange their names.
-    for line in ["a spare", "logs a", "spare logs"] {
-        run(&format!("volume rename {line}"));
-    }
-    data("logs", "--verify-only", "1");
-    data("copy", "--verify-only", "1");
-    assert_eq!(vm(&cluster.status(2), "a")["volumes"][0], "logs");
-    data("logs", "--fill", "3");
-    run("backup restore a --replace");
-    data("logs", "--verify-only", "1");
-    data("a", "--verify-only", "2");
-
-    for line in ["a spare", "logs a", "spare logs"] {
-        run(&format!("volume rename {line}"));
-    }
-    assert_eq!(definition(), before);
-    run("vm rename a x");
-    run("volume rename a x");
-    run("vm create a --disk 16M --memory 64M --network none --no-start");
 }

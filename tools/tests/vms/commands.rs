@@ -16,7 +16,7 @@ use crate::vms::common::{Cluster, can_run, vm, wait};
 fn one_node() -> (Cluster, String) {
     let cluster = Cluster::start(1, "256M");
     for name in ["web", "data"] {
-        cluster.run(1, &["volume", "create", name, "--size", "128M", "--mirror", "1"]);
+        cluster.run(1, &["volume", "create", name, "--size", "128M", "--copies", "1"]);
     }
     let file = cluster.definition("web", "64M");
     cluster.run(1, &["vm", "define", &file, "--vmm", "qemu"]);
@@ -148,7 +148,7 @@ fn the_serial_log_survives_swaps_in_both_directions() {
     cluster.run(1, &["vm", "start", "web"]);
     log_has(0);
     for (vmm, verified) in [("cloud-hypervisor", 1), ("qemu", 2)] {
-        cluster.run(1, &["vm", "swap", "web", "--to", vmm, "--timeout", "0"]);
+        cluster.run(1, &["vm", "swap", "web", "--vmm", vmm, "--timeout", "0"]);
         log_has(verified);
     }
 }
@@ -269,12 +269,10 @@ fn settings_are_set_and_shown() {
     run("cluster set --alert-delay 5m --vm-timeout 1m --operator-import-hosts nas,files:8080");
     let settings = cluster.json(1, &words("cluster show"));
     assert_eq!([&settings["alert_delay"], &settings["vm_timeout"]], [300, 60]);
-    let released = cluster.json(1, &words("cluster operators"));
-    assert_eq!(each(&released["import_hosts"]).count(), 2);
-    assert_eq!(settings["operators"], released);
+    assert_eq!(each(&settings["operators"]["import_hosts"]).count(), 2);
 
     // The node is named only by UNIBODY_NODE.
-    assert_eq!(run("node token --for-api").trim(), cluster.token(&["--api"]));
+    assert_eq!(run("node token --for-api").trim(), cluster.token(&["--for-api"]));
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let until = |line| cluster.json(1, &words(line))["until"].as_u64().unwrap();
     assert_eq!(

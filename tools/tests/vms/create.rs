@@ -46,7 +46,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
         "nothing was made"
     );
 
-    cluster.run(1, &create(&image, &["--ssh-key", &key, "--disk", "64M"]));
+    cluster.run(1, &create(&image, &["--ssh-key", &key, "--disk-size", "64M"]));
     cluster.console_shows(2, "web", "both sectors");
     let status = cluster.status(2);
     assert_eq!(vm(&status, "web")["state"], "running");
@@ -61,7 +61,7 @@ fn a_disk_image_becomes_a_vm_that_boots_and_that_its_owner_can_log_in_to() {
 
 /// The words of a command line that creates a small VM with an empty disk.
 fn empty(line: &str) -> Vec<&str> {
-    let common = "vm create --disk 8M --memory 64M --mirror 1".split(' ');
+    let common = "vm create --disk-size 8M --memory 64M --copies 1".split(' ');
     common.chain(line.split(' ')).collect()
 }
 
@@ -87,7 +87,7 @@ fn set_changes_what_create_has_set() {
             .count(),
         0
     );
-    let flags = "--uefi --tpm --secure-boot --network lab --publish 2222:22 --ha off --disk 16M --copies 2 --iso tools";
+    let flags = "--uefi --tpm --secure-boot --network lab --publish 2222:22 --ha off --disk-size 16M --copies 2 --iso tools";
     cluster.run(1, &words(&format!("vm set a {flags}")));
     let spec = cluster.json(1, &words("vm show a"))["spec"].take();
     let boot = serde_json::json!({ "uefi": true, "variables": "a.uefi", "secure": true, "tpm": "a.tpm" });
@@ -118,7 +118,7 @@ fn set_changes_what_create_has_set() {
 #[test]
 fn a_new_vm_has_an_address_and_a_refused_one_leaves_no_volume() {
     let cluster = Cluster::start(1, "256M");
-    cluster.run(1, &empty("a --no-start --no-ha --hostname www"));
+    cluster.run(1, &empty("a --no-start --ha=off --hostname www"));
     let status = cluster.status(1);
     let address = vm(&status, "a")["nics"][0]["address"].as_str().unwrap();
     let text = cluster.run(1, &["vm", "status", "a"]);
@@ -177,7 +177,7 @@ fn cloud_hypervisor_without_its_firmware_is_passed_over() {
     let process = cluster.vmm(1, "a");
     cluster.refuses(
         1,
-        &["vm", "swap", "a", "--to", "cloud-hypervisor", "--timeout", "0"],
+        &["vm", "swap", "a", "--vmm", "cloud-hypervisor", "--timeout", "0"],
         "CLOUDHV.fd",
     );
     assert_eq!(cluster.vmm(1, "a"), process, "the VM still runs");
@@ -199,7 +199,7 @@ fn a_cancelled_job_leaves_neither_the_vm_nor_its_empty_disk() {
         mirror: Some(1),
         layout: Default::default(),
     };
-    let target = Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--api"])));
+    let target = Target::Cluster(Client::new(&cluster.address(1), &cluster.token(&["--for-api"])));
     for is_cancelled in [true, false] {
         let outcome = job.run(&target, &Caller::new(Arc::new(is_cancelled.into()), drop));
         assert_eq!(outcome.is_err(), is_cancelled, "{outcome:?}");

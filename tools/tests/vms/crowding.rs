@@ -25,7 +25,7 @@ fn idle_vms_cost_their_node_no_thread_no_core_and_no_question() {
     let cores = allowed_cores();
     let cluster = Cluster::start_with(1, "1G", &["--cores", &cores[0].to_string()]);
     for name in ["a", "b", "c"] {
-        cluster.run(1, &["volume", "create", name, "--size", "16M", "--mirror", "1"]);
+        cluster.run(1, &["volume", "create", name, "--size", "16M", "--copies", "1"]);
         cluster.run(
             1,
             &["vm", "define", &cluster.definition(name, "32M"), "--vmm", "qemu"],
@@ -83,10 +83,10 @@ fn idle_vms_cost_their_node_no_thread_no_core_and_no_question() {
 #[test]
 fn a_vm_with_a_limit_on_the_network_gets_no_tap_of_its_own() {
     let cluster = Cluster::start(1, "1G");
-    cluster.run(1, &words("volume create a --size 16M --mirror 1"));
+    cluster.run(1, &words("volume create a --size 16M --copies 1"));
     let file = cluster.definition("a", "32M");
     cluster.run(1, &["vm", "define", &file]);
-    cluster.run(1, &words("vm limit a --network 10M"));
+    cluster.run(1, &words("vm limit a --traffic 10M"));
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text + "\n[[networks]]\ntap = 'own0'\n").unwrap();
     cluster.refuses(1, &["vm", "define", &file], "vm limit a --traffic 0");
@@ -100,7 +100,7 @@ fn a_vm_needs_memory_that_is_really_there() {
         return;
     }
     let cluster = Cluster::start(1, "16T");
-    cluster.run(1, &words("volume create big --size 16M --mirror 1"));
+    cluster.run(1, &words("volume create big --size 16M --copies 1"));
     cluster.run(1, &["vm", "define", &cluster.definition("big", "15T")]);
     let error = cluster.start_vm(1, "big").unwrap_err();
     assert!(error.contains("would take 15 TiB of memory"), "{error}");

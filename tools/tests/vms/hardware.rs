@@ -26,7 +26,7 @@ fn start() -> Option<Cluster> {
 }
 
 fn create(cluster: &Cluster, name: &str, flags: &str) {
-    cluster.run(1, &words(&format!("vm create {name} --image disk --no-cloud-init --memory 64M --network none --vmm qemu --no-start --no-ha {flags}")));
+    cluster.run(1, &words(&format!("vm create {name} --image disk --cloud-init=off --memory 64M --network none --vmm qemu --no-start --ha=off {flags}")));
     cluster.start_vm(1, name).unwrap();
     cluster.console_shows(1, name, "both sectors");
 }

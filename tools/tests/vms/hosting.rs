@@ -19,6 +19,80 @@ fn start_without_ha(cluster: &Cluster, node: &str) {
 }
 
 #[test]
+fn a_node_in_maintenance_serves_a_volume_that_no_other_node_can_take() {
+    let cluster = Cluster::start(1, "64M");
+    cluster.refuses(1, &["node", "maintenance", "n1"], "no majority");
+    cluster.run(1, &["node", "maintenance", "n1", "--force"]);
+    cluster.run(1, &["volume", "create", "data", "--size", "64M", "--copies", "1"]);
+    assert!(cluster.json(1, &["volume", "attach", "data"])["socket"].is_string());
+}
+
+#[test]
+fn maintenance_is_refused_while_the_majority_or_an_only_copy_needs_the_node() {
+    let cluster = Cluster::start(3, "64M");
+    let maintain = |node: &'static str| ["node", "maintenance", node];
+    cluster.create_volume("mirrored");
+    cluster.wait_whole(1);
+    cluster.run(1, &maintain("n2"));
+    cluster.refuses(1, &maintain("n3"), "no majority (down or in maintenance: n2)");
+    cluster.run(1, &["node", "maintenance", "n2", "--off"]);
+
+    // As when one command is sent to all machines.
+    let nodes = [(1, "n1"), (2, "n2"), (3, "n3")];
+    let requests = nodes.map(|(number, node)| cluster.begin(number, &maintain(node)));
+    let granted = requests.map(|request| request.wait_with_output().unwrap().status.success());
+    assert!(granted.iter().filter(|is_granted| **is_granted).count() <= 1);
+    for (_, node) in nodes {
+        cluster.run(1, &["node", "maintenance", node, "--off"]);
+    }
+
+    cluster.run(
+        1,
+        &["volume", "create", "single", "--size", "4M", "--copies", "1"],
+    );
+    let mut refused = 0;
+    for node in ["n1", "n2", "n3"] {
+        let output = cluster.command(1, &maintain(node)).output().unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            output.status.success() || said.contains("of these volumes: single."),
+            "{said}"
+        );
+        refused += usize::from(!output.status.success());
+        cluster.run(1, &["node", "maintenance", node, "--off"]);
+    }
+    assert!(refused > 0);
+}
+
+#[test]
+fn vm_start_prints_what_each_node_lacks() {
+    if !can_run(VmmKind::Qemu) {
+        return;
+    }
+    let cluster = Cluster::start(2, "256M");
+    cluster.create_volume("web");
+    cluster.run(
+        1,
+        &["vm", "define", &cluster.definition("web", "64M"), "--vmm", "qemu"],
+    );
+    cluster.run(1, &["node", "set", "n2", "--memory", "32M"]);
+    let (kernel, log) = (cluster.str("guest"), cluster.str("start"));
+    std::fs::remove_file(&kernel).unwrap();
+    let mut start = cluster.command(2, &["vm", "start", "web"]);
+    let _start = Owned::new(start.stderr(File::create(&log).unwrap()).spawn().unwrap());
+    wait("both nodes lack the kernel, and one lacks memory", || {
+        std::fs::read_to_string(&log).unwrap().lines().position(|line| {
+            line.contains("Node n1: ")
+                && line.contains("Node n2: it has 32 MiB")
+                && line.matches(&kernel).count() >= 2
+        })
+    });
+}
+
+mod slow {
+    use super::*;
+
+#[test]
 fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
     if !can_run(VmmKind::Qemu) {
         return;
@@ -79,77 +153,6 @@ fn a_node_that_answers_but_gets_no_lease_is_named_and_loses_its_vm() {
 }
 
 #[test]
-fn a_node_in_maintenance_serves_a_volume_that_no_other_node_can_take() {
-    let cluster = Cluster::start(1, "64M");
-    cluster.refuses(1, &["node", "maintenance", "n1"], "no majority");
-    cluster.run(1, &["node", "maintenance", "n1", "--force"]);
-    cluster.run(1, &["volume", "create", "data", "--size", "64M", "--mirror", "1"]);
-    assert!(cluster.json(1, &["volume", "attach", "data"])["socket"].is_string());
-}
-
-#[test]
-fn maintenance_is_refused_while_the_majority_or_an_only_copy_needs_the_node() {
-    let cluster = Cluster::start(3, "64M");
-    let maintain = |node: &'static str| ["node", "maintenance", node];
-    cluster.create_volume("mirrored");
-    cluster.wait_whole(1);
-    cluster.run(1, &maintain("n2"));
-    cluster.refuses(1, &maintain("n3"), "no majority (down or in maintenance: n2)");
-    cluster.run(1, &["node", "maintenance", "n2", "--off"]);
-
-    // As when one command is sent to all machines.
-    let nodes = [(1, "n1"), (2, "n2"), (3, "n3")];
-    let requests = nodes.map(|(number, node)| cluster.begin(number, &maintain(node)));
-    let granted = requests.map(|request| request.wait_with_output().unwrap().status.success());
-    assert!(granted.iter().filter(|is_granted| **is_granted).count() <= 1);
-    for (_, node) in nodes {
-        cluster.run(1, &["node", "maintenance", node, "--off"]);
-    }
-
-    cluster.run(
-        1,
-        &["volume", "create", "single", "--size", "4M", "--copies", "1"],
-    );
-    let mut refused = 0;
-    for node in ["n1", "n2", "n3"] {
-        let output = cluster.command(1, &maintain(node)).output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(
-            output.status.success() || said.contains("of these volumes: single."),
-            "{said}"
-        );
-        refused += usize::from(!output.status.success());
-        cluster.run(1, &["node", "maintenance", node, "--off"]);
-    }
-    assert!(refused > 0);
-}
-
-#[test]
-fn vm_start_prints_what_each_node_lacks() {
-    if !can_run(VmmKind::Qemu) {
-        return;
-    }
-    let cluster = Cluster::start(2, "256M");
-    cluster.create_volume("web");
-    cluster.run(
-        1,
-        &["vm", "define", &cluster.definition("web", "64M"), "--vmm", "qemu"],
-    );
-    cluster.run(1, &["node", "memory", "n2", "32M"]);
-    let (kernel, log) = (cluster.str("guest"), cluster.str("start"));
-    std::fs::remove_file(&kernel).unwrap();
-    let mut start = cluster.command(2, &["vm", "start", "web"]);
-    let _start = Owned::new(start.stderr(File::create(&log).unwrap()).spawn().unwrap());
-    wait("both nodes lack the kernel, and one lacks memory", || {
-        std::fs::read_to_string(&log).unwrap().lines().position(|line| {
-            line.contains("Node n1: ")
-                && line.contains("Node n2: it has 32 MiB")
-                && line.matches(&kernel).count() >= 2
-        })
-    });
-}
-
-#[test]
 fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     if !can_run(VmmKind::Qemu) {
         return;
@@ -190,7 +193,7 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
     );
     cluster.run(2, &["node", "maintenance", "n1", "--off"]);
     assert_eq!(
-        cluster.json(1, &["node", "memory", "n1", "1G"])["memory"],
+        cluster.json(1, &["node", "set", "n1", "--memory", "1G"])["memory"],
         1 << 30
     );
 
@@ -215,7 +218,8 @@ fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
         2
     );
     assert_eq!(
-        cluster.json(1, &["node", "memory", "n1", "--reset"])["memory"],
+        cluster.json(1, &["node", "set", "n1", "--memory", "default"])["memory"],
         256 << 20
     );
+}
 }

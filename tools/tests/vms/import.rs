@@ -24,7 +24,7 @@ fn an_import_brings_all_disks_or_leaves_nothing() {
     let import = |file, flags: &[&str]| {
         cluster.try_run(
             1,
-            &[&["vm", "import", &cluster.str(file), "--network=none"], flags].concat(),
+            &[&["vm", "import", &cluster.str(file), "--map-network=none"], flags].concat(),
         )
     };
     for (file, why) in [
@@ -41,9 +41,12 @@ fn an_import_brings_all_disks_or_leaves_nothing() {
         assert!(error.contains(why), "{error}");
     }
     assert!(
-        import("proxmox.conf", &["--dry-run", "--disk=virtio1=none", "--json"])
-            .unwrap()
-            .contains("the disk virtio1")
+        import(
+            "proxmox.conf",
+            &["--dry-run", "--map-disk=virtio1=none", "--json"]
+        )
+        .unwrap()
+        .contains("the disk virtio1")
     );
     cluster.refuses(1, &["vm", "import", &cluster.str("erp.ova")], "--map-network");
     cluster.wait(1, "nothing is left", |status| {
@@ -73,14 +76,14 @@ fn an_import_brings_all_disks_or_leaves_nothing() {
     }
 
     // The first piece of an upload shows what would be refused.
-    let token = cluster.run(1, &["token", "add", "a", "--role=admin"]);
+    let token = cluster.run(1, &["token", "create", "a", "--role=admin"]);
     cluster.shell("qemu-img create -f qcow2 big.qcow2 32G; truncate -s 100M big.qcow2 erp.ova");
     for (line, why) in [
-        ("vm import erp.ova --network=none", "already"),
-        ("vm import erp.ova --name=b --network=absent", "absent"),
+        ("vm import erp.ova --map-network=none", "already"),
+        ("vm import erp.ova --name=b --map-network=absent", "absent"),
         ("vm import erp.ova --name=b", "--map-network"),
         (
-            "vm create b --image=big.qcow2 --disk=20G --no-cloud-init --network=none",
+            "vm create b --image=big.qcow2 --disk-size=20G --cloud-init=off --network=none",
             "32 GiB",
         ),
     ] {
@@ -116,7 +119,7 @@ fn a_dry_run_says_what_the_import_does_and_an_unpacked_ovf_is_its_ova() {
         sed -i 's/^ostype.*/startup: order=3\\ncpulimit: 1.5/; s/size=8G/iops=500/' proxmox.conf"));
     let command = |line: &str| {
         let words = Vec::from_iter(line.split(' '));
-        let mut command = cluster.command(1, &[&["vm", "import", "--network=none"], &words[..]].concat());
+        let mut command = cluster.command(1, &[&["vm", "import", "--map-network=none"], &words[..]].concat());
         command.current_dir(cluster.str(""));
         command
     };
@@ -134,7 +137,7 @@ fn a_dry_run_says_what_the_import_does_and_an_unpacked_ovf_is_its_ova() {
     }
 
     // A dry run that fails still has the plan, as one object.
-    let refused = command("proxmox.conf --disk=virtio1=copy.img --mirror=3 --dry-run --json")
+    let refused = command("proxmox.conf --map-disk=virtio1=copy.img --copies=3 --dry-run --json")
         .output()
         .unwrap();
     let plan: Value = serde_json::from_slice(&refused.stdout).unwrap();
@@ -147,7 +150,7 @@ fn a_dry_run_says_what_the_import_does_and_an_unpacked_ovf_is_its_ova() {
         why[1].contains("ends in .qcow2") && plan["disks"][0]["size"] == 2 << 20,
         "{plan}"
     );
-    let line = "proxmox.conf --disk=virtio1=copy.qcow2";
+    let line = "proxmox.conf --map-disk=virtio1=copy.qcow2";
     for said in [import(&format!("{line} --dry-run")), import(line)] {
         assert!(
             said.contains("disk scsi0: vm-100-disk-0 becomes volume db, 2 MiB, boots first\n"),
@@ -163,7 +166,7 @@ fn a_dry_run_says_what_the_import_does_and_an_unpacked_ovf_is_its_ova() {
     assert_eq!(volume(&status, "db.disk2")["limit"]["iops"], 500);
 
     // An operator's import is a task, which takes one file, and keeps no MACs.
-    let token = cluster.run(1, &["token", "add", "o", "--role=operator"]);
+    let token = cluster.run(1, &["token", "create", "o", "--role=operator"]);
     for (line, why) in [
         ("vmware.ovf --new-macs", Some("only names the files")),
         ("vmware.ova", Some("--new-macs")),

@@ -22,7 +22,7 @@ fn booted(flags: &str) -> Cluster {
     fs::write(&key, format!("# the team\r\n{KEY}\r\n{KEY}2\r\n")).unwrap();
     fs::write(&script, "#!/bin/sh\necho the-secret\n").unwrap();
     let line = format!(
-        "vm create web --image {image} --disk 8M --ssh-key {key} --user-data {script} --mirror 1 --memory 64M --network none \
+        "vm create web --image {image} --disk-size 8M --ssh-key {key} --user-data {script} --copies 1 --memory 64M --network none \
          --accelerator tcg {flags}"
     );
     run(&cluster, &line);
@@ -77,12 +77,12 @@ fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_ma
     let uuid = ask_qemu(&cluster, "web", "query-uuid")["UUID"].clone();
     run(&cluster, "snapshot schedule web --weekly 2");
     for name in ["b", "c"] {
-        run(&cluster, &format!("volume create {name} --size 4M --mirror 1"));
+        run(&cluster, &format!("volume create {name} --size 4M --copies 1"));
         run(&cluster, &format!("vm add-volume web {name}"));
     }
     let plugged = named(&[(1, "vol-web"), (6, "seed-disk"), (7, "vol-b"), (8, "vol-c")]);
     assert_eq!(disks(&cluster, "web"), plugged);
-    let schedule = cluster.json(1, &["snapshot", "schedule", "c", "--volume"]);
+    let schedule = cluster.json(1, &["snapshot", "schedule", "c", "--is-volume"]);
     assert_eq!(schedule["schedule"]["weekly"], 2);
 
     // A file that knows nothing of the machine changes nothing of it.
@@ -125,8 +125,8 @@ fn added_disks_and_the_uuid_are_the_same_after_a_start_and_a_clone_is_another_ma
         "{other}"
     );
 
-    run(&cluster, "snapshot take two first");
-    run(&cluster, "snapshot take b second");
+    run(&cluster, "snapshot create two first");
+    run(&cluster, "snapshot create b second");
     let all = cluster.json(1, &["snapshot", "list"]);
     let has = |of: &str, kind: &str, snapshot: &str| {
         each(&all).any(|list| {
@@ -174,7 +174,7 @@ fn a_vm_that_has_lost_its_disk_is_reported_or_restarted() {
         return;
     }
     for is_ha in [false, true] {
-        let mut cluster = booted(if is_ha { "" } else { "--no-ha" });
+        let mut cluster = booted(if is_ha { "" } else { "--ha=off" });
         // While the node is away, the VMM is replaced by a process that stands for a Cloud Hypervisor that has given up.
         cluster.kill(1);
         cluster.kill_vmm(1, "web");

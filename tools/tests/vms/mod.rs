@@ -139,7 +139,7 @@ fn a_vm_is_worked_on_from_any_node_and_stays_what_it_became() {
     cluster.wait(1, "the guest has the other volume", used);
 
     let last = if can_run(VmmKind::CloudHypervisor) {
-        of(&["swap", "web", "--to", "cloud-hypervisor"]);
+        of(&["swap", "web", "--vmm", "cloud-hypervisor"]);
         assert_eq!(
             cluster.next_guest_says("web"),
             "verified",
@@ -226,7 +226,7 @@ fn a_vm_that_fits_nowhere_waits() {
     }
     let cluster = Cluster::start(2, "100M");
     let specs = ["a", "b", "c"].map(|name| {
-        cluster.run(1, &["volume", "create", name, "--size", "64M", "--mirror", "1"]);
+        cluster.run(1, &["volume", "create", name, "--size", "64M", "--copies", "1"]);
         cluster.definition(name, "64M")
     });
     cluster.run(1, &["vm", "start", &specs[0], "--on", "n1"]);

@@ -37,8 +37,8 @@ fn moves_with_equal_memory(vmm: VmmKind) {
         cluster.move_and_compare("web", from, from % 3 + 1);
         assert_eq!(cluster.boots_after_work("web"), 1);
     }
-    cluster.refuses(2, &["vm", "move", "web", "--to", "n1"], "on node n1 already");
-    cluster.run(1, &["node", "memory", "n3", "16M"]);
+    cluster.refuses(2, &["vm", "migrate", "web", "--to", "n1"], "on node n1 already");
+    cluster.run(1, &["node", "set", "n3", "--memory", "16M"]);
     cluster.refuses(2, &["vm", "migrate", "web", "--to", "n3"], "32 MiB are needed");
 
     let mut moving = cluster.begin_slow_move("web", 1, 2);
@@ -48,7 +48,7 @@ fn moves_with_equal_memory(vmm: VmmKind) {
             .run(3, &["vm", "status", "web"])
             .contains("running on n1, migrating to n2")
     );
-    cluster.run(3, &["vm", "move", "web", "--cancel"]);
+    cluster.run(3, &["vm", "migrate", "web", "--cancel"]);
     assert!(!moving.wait().unwrap().success());
     assert_eq!((settled(&cluster), cluster.boots_after_work("web")), (1, 1));
 

@@ -95,7 +95,7 @@ pub(crate) fn runs_under(cluster: &Cluster, node: usize, name: &str, vmm: &str) 
 
 /// Swaps a VM at once, and returns the warnings.
 pub(crate) fn swap(cluster: &Cluster, name: &str, to: &str) -> String {
-    let mut command = cluster.command(1, &["vm", "swap", name, "--to", to, "--timeout", "0"]);
+    let mut command = cluster.command(1, &["vm", "swap", name, "--vmm", to, "--timeout", "0"]);
     let output = command.output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{said}");
@@ -138,11 +138,11 @@ fn two_builds_run_side_by_side_swap_and_move() {
 
     cluster.refuses(
         1,
-        &["vm", "swap", "a", "--to", "pached"],
+        &["vm", "swap", "a", "--vmm", "pached"],
         "no node has a VMM pached",
     );
-    cluster.refuses(1, &["vm", "swap", "a", "--to", "broken"], "line 3");
-    let token = cluster.json(1, &["token", "add", "otto", "--role", "operator"])["token"].clone();
+    cluster.refuses(1, &["vm", "swap", "a", "--vmm", "broken"], "line 3");
+    let token = cluster.json(1, &["token", "create", "otto", "--role", "operator"])["token"].clone();
     let as_operator = |arguments: &[&str]| {
         let mut command = cluster.command(1, arguments);
         command.env_remove("UNIBODY_NODE");
@@ -151,7 +151,7 @@ fn two_builds_run_side_by_side_swap_and_move() {
         String::from_utf8(command.output().unwrap().stderr).unwrap()
     };
     let define = ["vm", "define", &cluster.str("a.toml"), "--vmm", "patched"];
-    for attempt in [&["vm", "swap", "a", "--to", "patched"], &define] {
+    for attempt in [&["vm", "swap", "a", "--vmm", "patched"], &define] {
         let refusal = as_operator(attempt);
         assert!(
             refusal.contains("only an admin may give a VM `vmm = \"patched\"`"),
@@ -163,7 +163,7 @@ fn two_builds_run_side_by_side_swap_and_move() {
     assert!(runs_under(&cluster, 1, "a", "patched").contains("timestamp"));
     assert_eq!(cluster.boots_after_work("a"), 2);
 
-    cluster.refuses(1, &["vm", "move", "b", "--to", "n2"], "patched.toml differs");
+    cluster.refuses(1, &["vm", "migrate", "b", "--to", "n2"], "patched.toml differs");
     fs::copy(
         vmms.path().join("patched.toml"),
         others.path().join("patched.toml"),
@@ -224,7 +224,7 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
     cluster.run(1, &["vm", "set", "web", "--cpus", "2"]);
     cluster.refuses(
         1,
-        &["vm", "swap", "web", "--to", "plain"],
+        &["vm", "swap", "web", "--vmm", "plain"],
         "this build has one vCPU",
     );
     assert_eq!(cluster.boots_after_work("web"), 1);
@@ -239,11 +239,11 @@ fn an_unknown_vmm_runs_by_its_translator_and_outlives_its_node() {
     assert!(!runs_under(&cluster, 2, "web", "plain").contains("qmp"));
     assert_eq!(cluster.boots_after_work("web"), 2);
 
-    cluster.run(1, &["snapshot", "take", "web"]);
+    cluster.run(1, &["snapshot", "create", "web"]);
     cluster.run(1, &["vm", "limit", "web", "--iops", "1000"]);
     cluster.refuses(
         1,
-        &["vm", "move", "web", "--to", "n1"],
+        &["vm", "migrate", "web", "--to", "n1"],
         "plain has no live migration",
     );
     cluster.wait(1, "the page is told", |status| {

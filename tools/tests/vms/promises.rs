@@ -16,23 +16,23 @@ fn a_protected_vm_keeps_its_data_and_events_say_what_has_changed() {
     let cluster = Cluster::start(1, "256M");
     let run = |line: &str| cluster.run(1, &words(line));
     cluster.share_repository(&cluster);
-    run("vm create db --disk 4M --mirror 1 --memory 64M --network none --no-start");
+    run("vm create db --disk-size 4M --copies 1 --memory 64M --network none --no-start");
     let define = |name: &str| {
         std::fs::write(cluster.str(name), run("vm show db --toml")).unwrap();
         format!("vm define {} --force", cluster.str(name))
     };
     run("vm set db --protect on");
     let without_disk = define("small.toml");
-    run("volume create data --size 4M --mirror 1");
+    run("volume create data --size 4M --copies 1");
     run("vm add-volume db data");
     run("vm set db --protect off");
     let unprotected = define("open.toml");
-    run("snapshot take db old");
+    run("snapshot create db old");
     run("vm set db --protect on --cpus 2");
     for line in [
         "snapshot restore db old --discard",
         "snapshot restore db old",
-        "snapshot restore data old --volume",
+        "snapshot restore data old --is-volume",
         "vm remove-volume db data",
         &without_disk,
         &unprotected,
@@ -49,7 +49,7 @@ fn a_protected_vm_keeps_its_data_and_events_say_what_has_changed() {
     run("backup schedule db --daily 3 --at 02:00");
     run("backup schedule db --off");
     let repository = cluster.str("repository");
-    run(&format!("backup disconnect --from {repository}"));
+    run(&format!("backup disconnect --repository {repository}"));
     for change in [
         "VM db: protected false → true, vcpus 1 → 2",
         "VM db: protected true → false",
@@ -67,7 +67,7 @@ fn a_killed_import_leaves_a_volume_that_nothing_takes_for_whole() {
     let cluster = Cluster::start(1, "256M");
     let mut import = cluster.command(
         1,
-        &words("volume create half --from - --format raw --size 64M --mirror 1"),
+        &words("volume create half --from - --format raw --size 64M --copies 1"),
     );
     let mut import = import.stdin(Stdio::piped()).spawn().unwrap();
     import
@@ -82,11 +82,11 @@ fn a_killed_import_leaves_a_volume_that_nothing_takes_for_whole() {
     assert!(each(&status["volumes"]).any(|one| one["name"] == "half" && one["unfinished"] == true));
     cluster.run(
         1,
-        &words("vm create a --disk 4M --mirror 1 --memory 64M --network none --no-start"),
+        &words("vm create a --disk-size 4M --copies 1 --memory 64M --network none --no-start"),
     );
     for line in [
         "vm add-volume a half",
-        "snapshot take half s",
+        "snapshot create half s",
         "volume clone half c",
         "volume attach half",
         "volume export half -",
@@ -108,7 +108,7 @@ fn what_a_cluster_lacks_is_listed_until_it_has_it() {
         cluster.run(
             1,
             &words(&format!(
-                "vm create {name} --disk 4M --mirror 1 --memory 64M --network none --no-start"
+                "vm create {name} --disk-size 4M --copies 1 --memory 64M --network none --no-start"
             )),
         );
     }

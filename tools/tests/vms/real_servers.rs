@@ -96,7 +96,7 @@ fn a_guest_has_the_clock_of_its_zone_and_a_model_that_doctor_lists() {
     }
     let cluster = Cluster::start(1, "256M");
     let define = |name: &str, cpu: &str, machine: &str| {
-        cluster.run(1, &words(&format!("volume create {name} --size 16M --mirror 1")));
+        cluster.run(1, &words(&format!("volume create {name} --size 16M --copies 1")));
         let path = cluster.definition(name, "32M");
         let text = fs::read_to_string(&path).unwrap();
         fs::write(

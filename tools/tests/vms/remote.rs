@@ -38,7 +38,7 @@ fn metrics(cluster: &Cluster, node: usize) -> String {
         Command::new("curl")
             .args(["--retry", "60", "--retry-delay", "1"])
             .args(["--fail", "--noproxy", "*", "--cacert", &certificate])
-            .args(["--oauth2-bearer", &cluster.token(&["--api"])])
+            .args(["--oauth2-bearer", &cluster.token(&["--for-api"])])
             .arg(format!("https://{}/metrics", cluster.address(node))),
     )
 }
@@ -168,7 +168,7 @@ fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
         "",
         "[cloud_init]\ninstance = 'i-1'\nhostname = 'web'\nuser = 'anna'\n",
     );
-    let (token, api) = (cluster.token(&["--api"]), cluster.address(2));
+    let (token, api) = (cluster.token(&["--for-api"]), cluster.address(2));
     let settings = cluster.run(1, &["vm", "ssh", "web", "--", "-F", "none", "-G"]);
     assert!(
         settings.contains("user anna\n") && settings.contains("hostkeyalias web.i-1.unibody\n"),

@@ -21,7 +21,7 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
     let mut cluster = Cluster::start(3, "256M");
     cluster.run(
         1,
-        &words("vm create web --disk 8M --memory 64M --uefi --no-start"),
+        &words("vm create web --disk-size 8M --memory 64M --uefi --no-start"),
     );
     cluster.run(1, &words("volume resize web.uefi --size 4M"));
     let mode = std::fs::metadata(cluster.str("n1/cluster.redb")).unwrap().mode();
@@ -32,7 +32,7 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
         stamps(cluster, 2, &format!("{vm}.uefi"), mode, seed);
     };
     both(&cluster, "web", "--fill", "1");
-    cluster.run(3, &words("snapshot take web first"));
+    cluster.run(3, &words("snapshot create web first"));
     let list = cluster.json(2, &words("snapshot list web"));
     assert_eq!(
         list["snapshots"][0]["volumes"],
@@ -44,11 +44,11 @@ fn all_disks_of_a_vm_are_restored_and_cloned_together_and_clones_survive_a_node(
     cluster.refuses(3, &words("vm clone web w{2..3}"), "w2 already");
     cluster.run(3, &words("snapshot restore web first"));
     both(&cluster, "web", "--verify-only", "1");
-    cluster.run(3, &words("snapshot delete --volume web.uefi first"));
+    cluster.run(3, &words("snapshot delete --is-volume web.uefi first"));
     cluster.refuses(3, &words("snapshot restore web first"), "not of one instant");
     // Times are in seconds.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    cluster.run(3, &words("snapshot take --volume web.uefi first"));
+    cluster.run(3, &words("snapshot create --is-volume web.uefi first"));
     cluster.refuses(
         3,
         &words("vm clone web mixed --snapshot first"),
@@ -80,12 +80,12 @@ fn the_disks_of_a_vm_are_cut_together_on_one_reactor_and_on_two() {
         let cluster = Cluster::start_with(1, "256M", &["--cores", cores]);
         cluster.run(
             1,
-            &words("vm create web --disk 8M --mirror 1 --memory 64M --uefi --no-start"),
+            &words("vm create web --disk-size 8M --copies 1 --memory 64M --uefi --no-start"),
         );
         cluster.run(1, &words("volume resize web.uefi --size 4M"));
         let both = |mode, seed| ["web", "web.uefi"].map(|name| stamps(&cluster, 1, name, mode, seed));
         both("--fill", "1");
-        cluster.run(1, &words("snapshot take web first"));
+        cluster.run(1, &words("snapshot create web first"));
         both("--fill", "2");
         cluster.run(1, &words("snapshot restore web first"));
         both("--verify-only", "1");
@@ -97,9 +97,9 @@ fn the_leader_takes_scheduled_snapshots_of_a_whole_vm_and_deletes_expired_ones()
     let cluster = Cluster::start(2, "256M");
     cluster.run(
         1,
-        &words("vm create web --disk 8M --memory 64M --uefi --no-start"),
+        &words("vm create web --disk-size 8M --memory 64M --uefi --no-start"),
     );
-    cluster.run(2, &words("snapshot take web brief --for 1s"));
+    cluster.run(2, &words("snapshot create web brief --for 1s"));
     cluster.run(2, &words("snapshot schedule web --weekly 1"));
     let snapshot = wait("only the scheduled snapshot is there", || {
         let list = cluster.json(1, &words("snapshot list web"));
@@ -140,12 +140,12 @@ fn vms_boot_from_an_image_and_from_a_clone_of_a_running_vm() {
     std::fs::write(&key, super::common::KEY).unwrap();
     cluster.run(1, &["image", "create", "base", "--from", &image]);
     let create = format!(
-        "vm create web --image base --disk 8M --memory 64M --vmm qemu --network none --ssh-key {key}"
+        "vm create web --image base --disk-size 8M --memory 64M --vmm qemu --network none --ssh-key {key}"
     );
     cluster.run(2, &words(&create));
     cluster.console_shows(1, "web", "both sectors");
     assert_eq!(cluster.json(1, &words("image list"))[0]["past"]["clones"], 1);
-    cluster.run(1, &words("snapshot take web running"));
+    cluster.run(1, &words("snapshot create web running"));
     cluster.refuses(1, &words("snapshot restore web running"), "vm stop web");
     cluster.run(1, &words("image delete base"));
     cluster.run(1, &words("vm clone web copy --start"));

@@ -50,7 +50,7 @@ fn upgrade_under_load(nodes: usize) {
             "v",
             "--size",
             "16M",
-            "--mirror",
+            "--copies",
             &nodes.min(2).to_string(),
         ],
     );

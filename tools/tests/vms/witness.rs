@@ -34,7 +34,7 @@ fn two_servers_with_a_witness_survive_the_loss_of_their_leader() {
             .run(3, &["status"])
             .contains("Headroom: any one node may fail")
     );
-    cluster.run(1, &["node", "memory", "n2", "32M"]);
+    cluster.run(1, &["node", "set", "n2", "--memory", "32M"]);
     assert_eq!(
         cluster.status(3)["risks"],
         json!({ "n1": ["VM web (64 MiB) would find no room"] })
@@ -42,7 +42,7 @@ fn two_servers_with_a_witness_survive_the_loss_of_their_leader() {
 
     // Only the witness gets the last commit of the leader, so it has to lead.
     cluster.kill(2);
-    cluster.run(1, &["node", "memory", "n2", "--reset"]);
+    cluster.run(1, &["node", "set", "n2", "--memory", "default"]);
     cluster.kill(1);
     cluster.kill_vmm(1, "web");
     cluster.launch(2);

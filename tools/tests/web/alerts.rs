@@ -66,7 +66,7 @@ fn a_dead_node_makes_one_mail_and_one_signed_webhook() {
     let ((url, requests), (smtp, _server)) = (web_server(), mail_server(&cluster, &[]));
     let (secret, mail_dir) = (cluster.str("secret"), cluster.str("mail/new"));
     std::fs::write(&secret, "a \"key\"\n").unwrap();
-    let mail = format!("--mail it@example.com --from unibody@example.com --server {smtp}");
+    let mail = format!("--mail it@example.com --sender unibody@example.com --server {smtp}");
     for receiver in [
         format!("mail {mail}"),
         format!("hook --webhook {url}/hook --secret-file {secret}"),
@@ -74,7 +74,7 @@ fn a_dead_node_makes_one_mail_and_one_signed_webhook() {
         format!("moved --heartbeat {url}/moved"),
         format!("login {mail} --user it --password-file {secret}"),
     ] {
-        cluster.run(1, &words(&format!("alert add {receiver}")));
+        cluster.run(1, &words(&format!("alert create {receiver}")));
     }
     let mails = |text: &str| {
         std::fs::read_dir(&mail_dir)
@@ -94,14 +94,14 @@ fn a_dead_node_makes_one_mail_and_one_signed_webhook() {
     let refused = cluster.command(2, &words("alert test login")).output().unwrap();
     assert!(format!("{refused:?}").contains("STARTTLS"), "{refused:?}");
     assert_eq!(mails("Subject: [Unibody] Test from node"), 3);
-    cluster.run(1, &words("alert remove login"));
-    cluster.run(1, &words("alert delay 3"));
+    cluster.run(1, &words("alert delete login"));
+    cluster.run(1, &words("cluster set --alert-delay 3"));
     cluster.wait(1, "a failed delivery shows", |status| {
         status["warnings"]
             .to_string()
             .contains("do not reach moved: the server has answered with the status 302")
     });
-    cluster.run(1, &words("alert remove moved"));
+    cluster.run(1, &words("alert delete moved"));
 
     cluster.run(1, &words("volume create v --size 64M"));
     stamps(&cluster.attach(1, "v"), "--fill", "1", "4M");
@@ -150,11 +150,47 @@ fn a_dead_node_makes_one_mail_and_one_signed_webhook() {
 }
 
 #[test]
+fn a_local_relay_with_its_own_certificate_gets_mail() {
+    let cluster = Plan::with(&[]).start(1, 0);
+    let host = free_address().split(':').next().unwrap().to_owned();
+    cluster.shell(&format!("for name in relay other; do openssl req -x509 -nodes -subj /CN=$name -addext subjectAltName=IP:{host} -keyout $name.key -out $name.pem; done"));
+    let (smtp, _server) = mail_server(&cluster, &["--tlscert=relay.pem", "--tlskey=relay.key"]);
+    let trust = |name| format!(" --certificate {}", cluster.str(name));
+    for (flags, said) in [
+        ("", r#""sent":["n1"]"#),
+        (&trust("relay.pem"), r#""sent":["n1"]"#),
+        (&trust("other.pem"), "certificate"),
+        (" --tls off", "STARTTLS"),
+    ] {
+        cluster.run(
+            1,
+            &words(&format!(
+                "alert create mail --mail it@example.com --sender unibody@example.com --server {smtp}{flags}"
+            )),
+        );
+        let output = cluster
+            .command(1, &words("alert test mail --json"))
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout)
+                .replace([' ', '\n'], "")
+                .contains(said),
+            "{flags}: {output:?}"
+        );
+    }
+    assert_eq!(std::fs::read_dir(cluster.str("mail/new")).unwrap().count(), 2);
+}
+
+mod slow {
+    use super::*;
+
+#[test]
 fn a_node_without_a_majority_calls_for_help_and_takes_everybody_for_a_viewer() {
     let (mut cluster, (url, requests)) = (Plan::with(&[]).start(3, 0), web_server());
-    cluster.run(1, &words(&format!("alert add hook --webhook {url}")));
-    cluster.run(1, &words("alert delay 3"));
-    let token = cluster.json(1, &words("token add a --role admin"));
+    cluster.run(1, &words(&format!("alert create hook --webhook {url}")));
+    cluster.run(1, &words("cluster set --alert-delay 3"));
+    let token = cluster.json(1, &words("token create a --role admin"));
     let client = unibody_client::Client::new(&cluster.address(1), token["token"].as_str().unwrap());
     client.users().unwrap();
     cluster.kill(2);
@@ -178,36 +214,4 @@ fn a_node_without_a_majority_calls_for_help_and_takes_everybody_for_a_viewer() {
         1
     );
 }
-
-#[test]
-fn a_local_relay_with_its_own_certificate_gets_mail() {
-    let cluster = Plan::with(&[]).start(1, 0);
-    let host = free_address().split(':').next().unwrap().to_owned();
-    cluster.shell(&format!("for name in relay other; do openssl req -x509 -nodes -subj /CN=$name -addext subjectAltName=IP:{host} -keyout $name.key -out $name.pem; done"));
-    let (smtp, _server) = mail_server(&cluster, &["--tlscert=relay.pem", "--tlskey=relay.key"]);
-    let trust = |name| format!(" --certificate {}", cluster.str(name));
-    for (flags, said) in [
-        ("", r#""sent":["n1"]"#),
-        (&trust("relay.pem"), r#""sent":["n1"]"#),
-        (&trust("other.pem"), "certificate"),
-        (" --tls off", "STARTTLS"),
-    ] {
-        cluster.run(
-            1,
-            &words(&format!(
-                "alert add mail --mail it@example.com --from unibody@example.com --server {smtp}{flags}"
-            )),
-        );
-        let output = cluster
-            .command(1, &words("alert test mail --json"))
-            .output()
-            .unwrap();
-        assert!(
-            String::from_utf8_lossy(&output.stdout)
-                .replace([' ', '\n'], "")
-                .contains(said),
-            "{flags}: {output:?}"
-        );
-    }
-    assert_eq!(std::fs::read_dir(cluster.str("mail/new")).unwrap().count(), 2);
 }

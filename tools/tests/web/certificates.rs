@@ -52,7 +52,7 @@ fn each_form_is_served_with_its_intermediate_or_refused_with_its_cause() {
         let output = set(&format!("{files} --passphrase-file phrase"));
         assert!(output.status.success(), "{files}: {output:?}");
         wait(files, || is_trusted().then_some(()));
-        cluster.run(1, &["certificate", "remove"]);
+        cluster.run(1, &["certificate", "delete"]);
         wait("it is removed", || (!is_trusted()).then_some(()));
     }
     for (files, why) in [

@@ -78,7 +78,7 @@ fn a_generated_client_uploads_creates_changes_and_deletes() {
         unibody_harness::Cluster::start(2, "256M"),
         env!("CARGO_MANIFEST_DIR"),
     );
-    let token = cluster.run(1, &["token", "add", "a", "--role=admin"]);
+    let token = cluster.run(1, &["token", "create", "a", "--role=admin"]);
     cluster.shell(&format!(
         "PATH='{programs}':$PATH; echo '{{post_hooks: [], content_type_overrides: {{application/x-ndjson: application/octet-stream}}}}' >config.yml
         openapi-python-client generate --path '{tools}/../docs/formats/openapi.json' --config config.yml --meta none --output-path generated --fail-on-warning >&2

@@ -71,7 +71,7 @@ fn start() -> Option<Cluster> {
 }
 
 fn check_that_only_users_are_served(cluster: &Cluster) {
-    let (authority, token) = (cluster.str("authority.pem"), cluster.token(&["--api"]));
+    let (authority, token) = (cluster.str("authority.pem"), cluster.token(&["--for-api"]));
     fs::write(&authority, cluster.run(1, &["certificate", "authority"])).unwrap();
     // Browsers lack Ed25519, and so get the other certificate.
     let line = format!(
@@ -142,7 +142,7 @@ fn check_that_only_users_are_served(cluster: &Cluster) {
 #[test]
 fn the_page_works_from_a_network_that_has_only_addresses_for_users() {
     let Some(mut cluster) = start() else { return };
-    let link = cluster.json(1, &["user", "add", "ada", "--role", "admin"])["link"].take();
+    let link = cluster.json(1, &["user", "create", "ada", "--role", "admin"])["link"].take();
     let link = link.as_str().unwrap();
     assert!(link.starts_with(&format!("https://{}/#/", web(1))), "{link}");
     check_that_only_users_are_served(&cluster);
@@ -154,7 +154,7 @@ fn the_page_works_from_a_network_that_has_only_addresses_for_users() {
         ))
         .unwrap();
     }
-    cluster.run(1, &words("network create lan --on br0"));
+    cluster.run(1, &words("network create lan --interface br0"));
     fs::write(cluster.str("disk.raw"), [7; 4096]).unwrap();
     cluster.run(
         1,

@@ -49,9 +49,6 @@ export const servers = computed(() =>
 
 export const ROLES: Role[] = ['viewer', 'operator', 'admin'];
 export const may = (role: Role) => !!me.value && ROLES.indexOf(me.value.role) >= ROLES.indexOf(role);
-export const FORMAT_WITH_GUESTS = 23;
-/** Whether all nodes know this control format. */
-export const hasFormat = (format: number) => (live.value?.status.format ?? 0) >= format;
 export const loadOf = (subject: string): Api['Load'] | undefined => live.value?.loads[subject];
 export const usedOf = (disk: Disk) => disk.capacity - (disk.free ?? disk.capacity);
 /** The cluster does not know it, or no longer, but its node lists it. */

@@ -13,7 +13,7 @@ pub use downloads::Downloads;
 const FILES: &[(&str, &str, &str)] = &[
     ("tools/packaging/debian/conffiles", "DEBIAN", "644"),
     ("tools/packaging/debian/preinst", "DEBIAN", "755"),
-("tools/packaging/debian/postinst", "DEBIAN", "755"),
+    ("tools/packaging/debian/postinst", "DEBIAN", "755"),
     ("tools/packaging/debian/prerm", "DEBIAN", "755"),
     ("tools/packaging/debian/postrm", "DEBIAN", "755"),
     ("tools/packaging/systemd/environment", "etc/unibody", "644"),

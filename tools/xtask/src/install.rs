@@ -1,4 +1,4 @@
-//! Installs what the checks need: Debian packages, tools, the Debian images, and released versions of the program.
+//! Installs what the checks need: Debian packages, tools, the Debian images, and the last release of the program.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 
 use crate::step::{cargo, cargo_tool, run, source, target};
 
-/// The commits of the releases from which a cluster can be upgraded.
-const RELEASES: &[&str] = &["548359f", "382bbf0", "2ecf6605", "34ac7578", "926050ee"];
+/// The commit of the last release, from which a cluster rolls. The tests have fixtures of all releases.
+pub(crate) const LAST_RELEASE: &str = "926050ee";
 
 /// The version of the test runner that is installed if the machine has none.
 const NEXTEST: &str = "0.9.132";
@@ -203,40 +203,29 @@ pub(crate) fn debian_image(kind: &str) -> Result<()> {
         .arg(kind))
 }
 
-/// The commits of the releases that are not built yet.
-pub(crate) fn missing_releases() -> impl Iterator<Item = &'static str> {
-    RELEASES
-        .iter()
-        .copied()
-        .filter(|release| !target().join("releases").join(release).exists())
+/// Where the program of the last release is, once it is built.
+pub(crate) fn last_release_path() -> PathBuf {
+    target().join("releases").join(LAST_RELEASE)
 }
 
-/// Builds each release from git's history, once. Returns their programs, as a list like `PATH`.
-pub(crate) fn releases() -> Result<OsString> {
-    let dir = target().join("releases");
-    let tree = dir.join("tree");
-    for release in missing_releases() {
+/// Builds the last release from git's history, unless it is there. Returns its program.
+pub(crate) fn last_release() -> Result<OsString> {
+    let program = last_release_path();
+    if !program.exists() {
+        let tree = program.with_file_name("tree");
         std::fs::remove_dir_all(&tree).ok();
-        run(Command::new("git")
-            .args(["clone", "--quiet", "--shared", "--no-checkout", "."])
-            .arg(&tree))?;
-        run(Command::new("git")
-            .args(["checkout", "--quiet", release])
-            .current_dir(&tree))?;
+        run(Command::new("git").args(["clone", "--quiet", "--shared", "--no-checkout", "."]).arg(&tree))?;
+        run(Command::new("git").args(["checkout", "--quiet", LAST_RELEASE]).current_dir(&tree))?;
         run(cargo("build --quiet --locked --package unibody-tools")
             .envs([
                 ("CARGO_PROFILE_DEV_OPT_LEVEL", "0"),
                 ("CARGO_PROFILE_DEV_DEBUG", "false"),
                 ("CARGO_INCREMENTAL", "0"),
+                ("CARGO_TARGET_DIR", "target"),
             ])
-            .env("CARGO_TARGET_DIR", dir.join("build"))
             .current_dir(&tree))?;
-        std::fs::rename(dir.join("build/debug/unibody"), dir.join(release))?;
+        std::fs::rename(tree.join("target/debug/unibody"), &program)?;
+        std::fs::remove_dir_all(tree)?;
     }
-    for leftover in [tree, dir.join("build")] {
-        std::fs::remove_dir_all(leftover).ok();
-    }
-    Ok(std::env::join_paths(
-        RELEASES.iter().map(|release| dir.join(release)),
-    )?)
+    Ok(program.into())
 }

@@ -22,8 +22,8 @@ pub(crate) enum Need {
     Libguestfs,
     /// A kind of image that `debian.sh` builds.
     Debian(&'static str),
-    /// The programs of all releases.
-    Releases,
+    /// The program of the last release.
+    LastRelease,
     CloudHypervisor,
     Firecracker,
 }
@@ -41,7 +41,7 @@ impl Need {
         let is_known = |commit| output(Command::new("git").args(["cat-file", "-e", commit])).is_ok();
         match self {
             Need::Packages if !rustix::process::geteuid().is_root() => Some("run this as root"),
-            Need::Releases if !install::missing_releases().all(is_known) => Some("fetch git's whole history"),
+            Need::LastRelease if !install::last_release_path().exists() && !is_known(install::LAST_RELEASE) => Some("fetch git's whole history"),
             Need::CloudHypervisor if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() => {
                 Some("set UNIBODY_CLOUD_HYPERVISOR, see docs/developing/testing.md")
             }
@@ -57,7 +57,8 @@ impl Need {
         match self {
             Need::Libguestfs if !install::works("guestfish", "--version") => 1.0,
             Need::Debian(kind) if !target().join(format!("tmp/debian-{kind}/built.sh")).exists() => 3.0,
-            Need::Releases => 3.0 * install::missing_releases().count() as f64,
+            Need::LastRelease if install::last_release_path().exists() => 0.0,
+Need::LastRelease => 5.0,
             _ => 0.0,
         }
     }
@@ -72,7 +73,7 @@ impl Need {
             Need::ClientGenerator => environment.push(("UNIBODY_PYTHON_TOOLS", install::client_generator()?)),
             Need::Libguestfs => install::libguestfs()?,
             Need::Debian(kind) => install::debian_image(kind)?,
-            Need::Releases => environment.push(("UNIBODY_RELEASES", install::releases()?)),
+            Need::LastRelease => environment.push(("UNIBODY_LAST_RELEASE", install::last_release()?)),
             Need::CloudHypervisor | Need::Firecracker => {}
         }
         Ok(())

@@ -7,11 +7,19 @@ use anyhow::{Result, ensure};
 
 use crate::suites::{COMPUTING, Suite};
 
+/// This selector matches the tests in all modules named `slow`, and wins over the others.
+pub(crate) const IN_SLOW_MODULE: &str = "::slow::";
+
+fn matches(selector: &str, test: &str) -> bool {
+test.starts_with(selector) || selector == IN_SLOW_MODULE && test.contains(selector)
+}
+
 /// The tests that any of these selectors matches.
 pub(crate) fn any_of(selectors: &[&str]) -> String {
     let term = |selector: &&str| match selector.split_once(' ') {
         Some((binary, test)) => format!("(binary_id(={binary}) & test(/^{test}/))"),
-        None => format!("binary_id(#{selector}*)"),
+        None if *selector == IN_SLOW_MODULE => format!("test({selector})"),
+None => format!("binary_id(#{selector}*)"),
     };
     match selectors {
         [] => "none()".into(),
@@ -27,7 +35,7 @@ pub(crate) fn tests_of(suite: &Suite, all: &[Suite]) -> String {
         .flat_map(|other| other.tests);
     let mut filter = any_of(suite.again);
     for own in suite.tests {
-        let longer = Vec::from_iter(others.clone().copied().filter(|other| other.starts_with(own)));
+        let longer = Vec::from_iter(others.clone().copied().filter(|other| other.starts_with(own) || *other == IN_SLOW_MODULE));
         filter += &format!(" | ({} - {})", any_of(&[own]), any_of(&longer));
     }
     format!("({filter})")
@@ -42,7 +50,7 @@ pub(crate) fn check(list: &str, suites: &[Suite], config: &str) -> Result<()> {
         .flatten()
         .copied();
     let mut dead: BTreeSet<_> = selectors
-        .filter(|selector| !list.lines().any(|line| line.starts_with(selector)))
+        .filter(|selector| !list.lines().any(|line| matches(selector, line)))
         .collect();
     for (name, _) in config
         .split("test(")

@@ -1,6 +1,7 @@
 //! The table of suites. Tests are named by [selectors](crate::select), and belong to the suite with the longest one that matches.
 
 use crate::needs::Need;
+use crate::select::IN_SLOW_MODULE;
 
 /// What a suite does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,43 +253,17 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite {
         name: "slow-nodes",
         minutes: 8,
-        tests: &[
-            "unibody-tools::program cluster::coded::a_guest_moves",
-            "unibody-tools::program cluster::coded::columns_are_balanced",
-            "unibody-tools::program cluster::disaster::standby::a_planned_failover",
-            "unibody-tools::program cluster::disaster::standby::a_standby_follows",
-            "unibody-tools::program cluster::disaster::the_",
-            "unibody-tools::program cluster::drills::a_drill_",
-            "unibody-tools::program cluster::drills::real_failures",
-            "unibody-tools::program cluster::drills::the_certificate",
-            "unibody-tools::program cluster::room::data_goes",
-            "unibody-tools::program cluster::security::guests_keep",
-            "unibody-tools::program cluster::sick::a_leader_that_refuses",
-            "unibody-tools::program cluster::sick::a_node_that_gets_no_large",
-            "unibody-tools::program cluster::sick::a_node_that_loses_many",
-            "unibody-tools::program cluster::upkeep::",
-            "unibody-tools::program cluster::vm::the_old_process",
-            "unibody-tools::program node::backup::schedules::all_vms",
-            "unibody-tools::program node::coded::more_is_written",
-            "unibody-tools::program node::coded::one_trim_frees_the_stripes_of_a_clone",
-            "unibody-tools::program node::coded::snapshots_clones_and_backups",
-            "unibody-tools::program node::disks::a_disk_that_hangs_forever",
-            "unibody-tools::program node::disks::a_hanging_disk_does_not_block_discards",
-            "unibody-tools::program node::images::full_images",
-            "unibody-tools::program vms::balance::",
-            "unibody-tools::program vms::chores::a_backup_that_lacks",
-            "unibody-tools::program vms::chores::a_restore_that_would_fill",
-            "unibody-tools::program vms::hosting::a_node_that_answers",
-            "unibody-tools::program vms::hosting::a_vm_without_ha",
-            "unibody-tools::program web::alerts::a_node_without",
-        ],
+        tests: &[IN_SLOW_MODULE],
         again: &["unibody-tools::program vms::moves::one_guest"],
         sources: &[
             "dataplane/src/",
             "control/src/",
             "control/state/",
-            "tools/jobs/src/backup/",
-            "tools/jobs/src/drill/",
+"tools/jobs/src/backup/",
+"tools/jobs/src/drill/",
+"tools/tests/cluster/",
+"tools/tests/node/",
+"tools/tests/web/",
         ],
         ..SLOW
     },
@@ -406,7 +381,10 @@ pub(crate) const SUITES: &[Suite] = &[
         name: "upgrades",
         minutes: 3,
         tests: &["unibody-tools::program cluster::upgrade::"],
-        sources: &[
+sources: &[
+"control/src/agent/",
+"control/src/rescue/",
+"tools/jobs/src/backup/",
             "control/golden/",
             "control/state/",
             "control/src/duties/",
@@ -423,7 +401,7 @@ pub(crate) const SUITES: &[Suite] = &[
             "vmm-adapter/src/mover/",
             "vmm-adapter/src/qemu/",
         ],
-        needs: &[Need::Packages, Need::Releases],
+        needs: &[Need::Packages, Need::LastRelease],
         ..SLOW
     },
     Suite {
@@ -562,7 +540,7 @@ mod tests {
         assert_eq!(due("docs/using/first-vm.md"), "basic debian package");
         for (path, slow) in [
             ("a/new/file.rs", ""),
-            ("tools/jobs/src/backup/store.rs", " slow-nodes"),
+            ("tools/jobs/src/backup/store.rs", " slow-nodes upgrades"),
             ("tools/tests/guest/mod.rs", " linux"),
             (
                 "dataplane/src/mirror/sync.rs",

@@ -31,7 +31,7 @@ use crate::process::Process;
 use crate::runtime::{RuntimeRoot, VmDir};
 use crate::{
     Accel, Feature, Mover, Phase, Probe, Profile, Started, Stopped, Timeout, VmSpec, VmStatus, Vmm, VmmError,
-    VmmKind, VmmName, VolumeSpec, backend, unplug,
+    VmmKind, VmmName, VolumeSpec, unplug,
 };
 
 const KIND: VmmName = VmmKind::CloudHypervisor.name();
@@ -231,12 +231,7 @@ impl Vmm for CloudHypervisor {
     }
 
     fn console(&self, name: &str) -> Result<UnixStream, VmmError> {
-        let dir = self.root.vm(name);
-        // Earlier versions have given it a socket.
-        match dir.serial_socket().exists() {
-            true => backend::connect_console(&dir.serial_socket()),
-            false => console(&dir),
-        }
+        console(&self.root.vm(name))
     }
 
     fn mover(&self) -> Option<&dyn Mover> {
@@ -257,12 +252,8 @@ impl Vmm for CloudHypervisor {
             let spec = lifecycle::with_volume(self.root.spec(name)?, volume)?;
             let layout = spec.layout();
             sockets::add(api.dir, volume, |seen| {
-                let add = |at| api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(seen, at)));
-                match add(layout.disks.last().map(|&index| address(&layout, index))) {
-                    // A VMM that an earlier version has started has another device there.
-                    Err(VmmError::Refused { .. }) => add(None),
-                    added => added,
-                }
+                let at = layout.disks.last().map(|&index| address(&layout, index));
+                api.call("vm.add-disk", |client| client.vm_add_disk_put(disk(seen, at)))
             })?;
             api.dir.write_spec(&spec)
         })

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use super::arguments::AGENT_ID;
@@ -193,7 +193,7 @@ impl GuestAgent {
         while Instant::now() < end {
             let status = self.ask_with("guest-exec-status", json!({ "pid": pid }), ANSWER_TIMEOUT)?;
             if status["exited"] == true {
-                let output = BASE64_STANDARD.decode(status["out-data"].as_str().unwrap_or_default());
+                let output = BASE64.decode(status["out-data"].as_str().unwrap_or_default().as_bytes());
                 let is_five = |line: &str| line.split_whitespace().eq(["VssOption", "REG_DWORD", "0x5"]);
                 return Ok(String::from_utf8_lossy(&output.unwrap_or_default())
                     .lines()
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn only_vss_option_5_makes_a_freeze_copy_only() {
         fn answer(mut to: &UnixStream, output: &str) {
-            let ended = json!({ "exited": true, "out-data": BASE64_STANDARD.encode(output) });
+            let ended = json!({ "exited": true, "out-data": BASE64.encode(output.as_bytes()) });
             for answer in [json!({ "pid": 4 }), json!({ "exited": false }), ended] {
                 writeln!(to, "{}", json!({ "return": answer })).unwrap();
             }

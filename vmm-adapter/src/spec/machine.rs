@@ -80,11 +80,6 @@ impl Machine {
         *self == Machine::default()
     }
 
-    /// Whether a key is set that nodes know only from control format 26 on.
-    pub fn has_new_keys(&self) -> bool {
-        self.nested.is_some() || self.time_zone.is_some()
-    }
-
     /// Whether a text is a UUID.
     pub fn is_uuid(text: &str) -> bool {
         text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
@@ -381,11 +376,7 @@ mod tests {
             let is_written = ["nested", "time_zone"]
                 .iter()
                 .any(|key| spec.to_toml().unwrap().contains(key));
-            assert_eq!(
-                (spec.machine.has_new_keys(), is_written),
-                (is_new, is_new),
-                "{keys}"
-            );
+            assert_eq!(is_written, is_new, "{keys}");
         }
         for wrong in [
             "time_zone='Mars/Olympus'",

@@ -18,8 +18,7 @@ pub use released::complete;
 use serde::{Deserialize, Serialize};
 pub use tree::{Tree, Unclear};
 use unibody_state::{
-    ANCESTRY_ID_DIGITS, Ancestry, BRANCHES_MAX, BackupJob, FORMAT_WITH_ANCESTRY, Findings, Place, State,
-    Track, Tracking,
+    ANCESTRY_ID_DIGITS, Ancestry, BRANCHES_MAX, BackupJob, Findings, Place, State, Track, Tracking,
 };
 use utoipa::ToSchema;
 
@@ -90,11 +89,12 @@ pub struct Subject {
 pub struct Site {
     /// The `site` of its backups.
     pub id: Option<String>,
-    /// The `home` of its branches. Null until the first one.
-    pub home: Option<String>,
+    /// The `maker` of its branches. Null until the first one.
+    #[serde(rename = "home")]
+    pub maker: Option<String>,
     /// How often it was rescued.
     pub rescues: u32,
-    /// All its nodes know ancestries. Until then, its backups get none.
+    /// A node has told this. The default site, which stands in while none answers, has no subjects.
     pub tracks: bool,
     /// Its VMs and volumes, or those that were asked for.
     pub subjects: Vec<Subject>,
@@ -105,8 +105,8 @@ pub struct Site {
 pub struct Fresh {
     /// A random identity for the branch.
     pub branch: String,
-    /// This cluster's home, or a random one.
-    pub home: String,
+    /// This cluster's maker, or a random one.
+    pub maker: String,
     /// The present time, seconds since 1970.
     pub time: u64,
 }
@@ -162,7 +162,7 @@ pub fn fork(from: &Ancestry, fresh: &Fresh, confirmed: bool) -> Ancestry {
             branch: fresh.branch.clone(),
             count: 0,
         },
-        home: fresh.home.clone(),
+        maker: fresh.maker.clone(),
         since: fresh.time,
         confirmed,
         past,
@@ -194,9 +194,9 @@ impl Site {
         let volumes = volumes.map(|(name, volume)| subject(name, false, volume.id, &volume.past.tracking));
         Site {
             id: state.keys.site(),
-            home: state.recovery.home.clone(),
+            maker: state.recovery.maker.clone(),
             rescues: state.recovery.revision().rescues,
-            tracks: state.format >= FORMAT_WITH_ANCESTRY,
+            tracks: true,
             subjects: vms.chain(volumes).collect(),
         }
     }
@@ -216,7 +216,7 @@ impl Site {
         let id = |purpose| id_of(&[purpose, &random.to_string()]);
         Fresh {
             branch: id("branch"),
-            home: self.home.clone().unwrap_or_else(|| id("home")),
+            maker: self.maker.clone().unwrap_or_else(|| id("home")),
             time,
         }
     }
@@ -233,8 +233,8 @@ impl Site {
     /// The branch that it begins if it takes this handover.
     pub fn taking(&self, handover: &Listed) -> String {
         let site = self.id.as_deref().unwrap_or_default();
-        // Its first home may be drawn between two attempts.
-        let rescued = self.home.as_deref().filter(|_| self.rescues > 0);
+        // Its first maker may be drawn between two attempts.
+        let rescued = self.maker.as_deref().filter(|_| self.rescues > 0);
         id_of(&["takeover", &handover.id, site, rescued.unwrap_or_default()])
     }
 
@@ -242,7 +242,7 @@ impl Site {
     pub fn has_made(&self, backup: &Listed) -> bool {
         match backup.is_released() {
             true => backup.site.is_some() && backup.site == self.id && self.rescues == 0,
-            false => Some(&backup.ancestry.home) == self.home.as_ref(),
+            false => Some(&backup.ancestry.maker) == self.maker.as_ref(),
         }
     }
 }
@@ -276,14 +276,14 @@ impl Subject {
 impl Listed {
     /// Whether it has no ancestry of its own, like the backups of releases before 0.5.
     pub fn is_released(&self) -> bool {
-        self.ancestry.home.is_empty()
+        self.ancestry.maker.is_empty()
     }
 }
 
 /// As in `web@3fa9c2d1 (site 51c0ffee, 2027-01-04 12:00 UTC)`.
 impl std::fmt::Display for Listed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let time = jiff::Timestamp::from_second(self.time.cast_signed()).unwrap_or_default();
+        let time = crate::text::timestamp(self.time);
         let (site, time) = (
             self.site.as_deref().unwrap_or("unknown"),
             time.strftime("%Y-%m-%d %H:%M UTC"),

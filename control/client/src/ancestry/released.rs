@@ -61,7 +61,7 @@ pub fn complete(all: &mut [Listed]) {
                 .rfind(|other| other.handed_over && other.name == one.name);
             let fresh = Fresh {
                 branch: id_of(&["marker", &one.id]),
-                home: String::new(),
+                maker: String::new(),
                 time: one.time,
             };
             ancestry = fork(

@@ -112,7 +112,7 @@ impl<'a> Tree<'a> {
         // A cluster has a UUID only once, so it has deleted the first of two such VMs.
         let is_successor = |later: &Listed, one: &Listed| {
             later.site == one.site
-                && (one.is_released() || later.ancestry.home == one.ancestry.home)
+                && (one.is_released() || later.ancestry.maker == one.ancestry.maker)
                 && later.order > one.order
                 && !is_related(&later.ancestry, &one.ancestry)
         };
@@ -142,7 +142,7 @@ impl<'a> Tree<'a> {
                 branch: fresh.branch.clone(),
                 count: 0,
             },
-            home: fresh.home.clone(),
+            maker: fresh.maker.clone(),
             since: fresh.time,
             ..Ancestry::default()
         });
@@ -174,7 +174,7 @@ impl<'a> Tree<'a> {
         // The control state has gone back, or a copy of it makes backups too.
         let is_overtaken =
             (self.0.iter()).any(|one| *branch(one) == own.at.branch && one.ancestry.at.count > own.at.count);
-        match is_overtaken || own.home != fresh.home {
+        match is_overtaken || own.maker != fresh.maker {
             true => fork(&own, fresh, false),
             false => own,
         }
@@ -260,7 +260,7 @@ impl<'a> Tree<'a> {
                 true => tip.time > own.since,
                 false => heads.contains(&tip),
             };
-            // A whole copy of this cluster has the same home.
+            // A whole copy of this cluster has the same maker.
             let is_foreign =
                 !site.has_made(tip) || follows(&tip.ancestry, &own.at.branch) || follows(own, branch(tip));
             if !is_alive || !is_foreign || continues(own, &tip.ancestry.at) || is_given_up(own, tip) {

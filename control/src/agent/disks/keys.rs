@@ -1,18 +1,12 @@
 //! Finds the master keys of encrypted disks in the control state, and commits one if a new disk needs it. Records which disks are encrypted.
 
 use std::sync::{Weak, mpsc};
-use std::time::{Duration, Instant};
 
 use unibody_client::text::chain;
-use unibody_state::{
-    AccessCommand, Command, Disk, FORMAT_WITH_KEYS, FORMAT_WITH_SAFE_DEFAULTS, KeyCommand, Secret,
-};
+use unibody_state::{AccessCommand, Command, Disk, FORMAT_WITH_SAFE_DEFAULTS, KeyCommand, Secret};
 
 use crate::disks::Opened;
 use crate::state_store::StateStore;
-
-/// A cluster that was just founded raises its format within this time.
-const FORMAT_WAIT: Duration = Duration::from_secs(10);
 
 const STOPS: &str = "the node is shutting down";
 
@@ -56,13 +50,6 @@ pub(super) fn masters(
         return Err("its key needs a state directory: start the node with --state".into());
     }
     if is_new && !known()?.has_master() {
-        let end = Instant::now() + FORMAT_WAIT;
-        while let Err(why) = unibody_state::require_format(alive()?.view().state.format, FORMAT_WITH_KEYS) {
-            if Instant::now() >= end {
-                return Err(why.into());
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
         let command = Command::Keys(KeyCommand::Disks(Secret(crate::random::draw())));
         commit(store, command).map_err(|why| format!("its key can not be saved: {why}"))?;
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use unibody_dataplane::plane::DiskIndex;
-use unibody_state::{Command, FORMAT_WITH_RECOVERY, Kinship, RecoveryCommand, State};
+use unibody_state::{Command, Kinship, RecoveryCommand, State};
 
 use super::Disks;
 use crate::agent::{Context, Input};
@@ -29,7 +29,7 @@ impl Disks {
                     self.get(index).name
                 )));
             }
-            Some((found, Kinship::Ahead)) if state.format >= FORMAT_WITH_RECOVERY => {
+            Some((found, Kinship::Ahead)) => {
                 context.propose(Command::Recovery(RecoveryCommand::Found(found)), |_| {
                     Input::Changed
                 });

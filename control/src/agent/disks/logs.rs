@@ -4,25 +4,24 @@ use std::time::Instant;
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::DiskIndex;
-use unibody_state::{Command, Disk, DiskRecord, FORMAT_WITH_LOGS, State};
+use unibody_state::{Command, Disk, DiskRecord, State};
 
 use super::Disks;
 use crate::agent::context::Context;
 use crate::agent::input::Record;
-use crate::disks::{NoLog, Opened, Phase};
+use crate::disks::{NodeDisk, Opened, Phase};
 
 /// A smaller disk that has no room for a log is not worth a notice, bytes.
 const NOTICED_BYTES_MIN: u64 = 1 << 30;
 
-/// The command that records the size of a disk's chunk table, unless the state has it or cannot hold it.
+/// The command that records the size of a disk's chunk table, unless the state has it.
 pub(super) fn table_to_record(
-    state: &State,
     known: Option<&DiskRecord>,
     disk: DiskUuid,
     replicas_max: u64,
 ) -> Option<Command> {
     let is_recorded = known.is_some_and(|record| record.table == Some(replicas_max));
-    (state.format >= FORMAT_WITH_LOGS && !is_recorded).then_some(Command::DiskTable { disk, replicas_max })
+    (!is_recorded).then_some(Command::DiskTable { disk, replicas_max })
 }
 
 impl Disks {
@@ -30,7 +29,7 @@ impl Disks {
     pub(super) fn record_table_then_boot(&mut self, context: &Context, index: DiskIndex, opened: Opened) {
         let view = context.store.view();
         let known = view.state.disks.get(&Disk(opened.uuid));
-        let table = table_to_record(&view.state, known, opened.uuid, opened.replicas_max);
+        let table = table_to_record(known, opened.uuid, opened.replicas_max);
         let hold = self.hold_for(&view.state, &opened);
         let up = self.entry(index).opened.insert(opened).up(index);
         match hold
@@ -44,22 +43,20 @@ impl Disks {
 
     /// A notice for each disk in service that could have a log and has none.
     pub(in crate::agent) fn without_log(&self, state: &State) -> Vec<String> {
-        let is_upgraded = state.format >= FORMAT_WITH_LOGS;
-        let online = self
-            .iter()
-            .filter(|disk| is_upgraded && disk.phase == Phase::Online);
-        let notices = online.filter_map(|disk| {
-            let remedy = match disk.no_log? {
-                NoLog::OpenedEarlier => "restarting its node gives it one",
-                NoLog::NoRoom if state.usable(disk.uuid?)?.bytes < NOTICED_BYTES_MIN => return None,
-                NoLog::NoRoom => "free a 256th of it (of a thin file: also in its file system) and restart its node; if that much is free, it is too scattered, so drain the disk and reformat it",
-            };
-            Some(format!(
-                "disk {} has no log yet, so it writes more slowly and holds fewer thin volumes: {remedy}",
-                disk.name
-            ))
-        });
-        notices.collect()
+        let is_large = |disk: &NodeDisk| {
+            let record = disk.uuid.and_then(|uuid| state.usable(uuid));
+            record.is_some_and(|record| record.bytes >= NOTICED_BYTES_MIN)
+        };
+        self.iter()
+.filter(|disk| disk.phase == Phase::Online && disk.lacks_log && is_large(disk))
+.map(|disk| {
+format!(
+                    "disk {} has no log yet, so it writes more slowly and holds fewer thin volumes: free a 256th of it (of a thin file: \
+                     also in its file system) and restart its node; if that much is free, it is too scattered, so drain the disk and reformat it",
+disk.name
+)
+})
+.collect()
     }
 
     /// Looks at the sizes of devices, and has flushes sent again to those whose volatile cache was switched on.

@@ -32,10 +32,7 @@ use unibody_client::text::chain;
 use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::ids::{BootId, DiskUuid};
 use unibody_dataplane::plane::{DISKS_MAX, DiskIndex, DiskUp, ShardStatus};
-use unibody_dataplane::store::Position;
-use unibody_state::{
-    Applied, Command, Disk, DiskRecord, FORMAT_WITH_LOGS, FORMAT_WITH_POSITIONS, NodeId, Refused, State,
-};
+use unibody_state::{Applied, Command, Disk, DiskRecord, NodeId, Refused, State};
 
 use super::context::Context;
 use super::input::{Input, Record};
@@ -242,8 +239,7 @@ impl Disks {
                 masters: &|is_new| keys::masters(&store, is_new, is_kept),
                 new_disks: NewDisks::of(&state),
             };
-            let (known, upgrade) = (kept.known(&state), state.format >= FORMAT_WITH_LOGS);
-            let opened = disks::open(&name, &spec, cache, faults, &known, keying, upgrade);
+            let opened = disks::open(&name, &spec, cache, faults, &kept.known(&state), keying);
             Some(opened.inspect(|opened| keys::note_encrypted(&store, opened)))
         }
     }
@@ -374,7 +370,7 @@ impl Disks {
                 false => drop(file.execute(&add)?),
             }
         }
-        let table = logs::table_to_record(state, known, disk, opened.replicas_max);
+        let table = logs::table_to_record(known, disk, opened.replicas_max);
         // Only a new disk waits for this: the others must work while the state cannot be written.
         if let (Some(file), Some(table), None) = (file, &table, known) {
             file.execute(table)?;
@@ -438,17 +434,12 @@ impl Disks {
         });
     }
 
-    /// Proposes the boot of a disk, and its position unless the state's format has none.
+    /// Proposes the boot of a disk, and its position.
     fn record_boot(&mut self, context: &Context, up: DiskUp) {
-        let has_positions = self.last_state.format >= FORMAT_WITH_POSITIONS;
         let command = Command::DiskUp {
             disk: up.uuid,
             boot: up.boot.0,
-            position: if has_positions {
-                self.get(up.index).position
-            } else {
-                Position::default()
-            },
+            position: self.get(up.index).position,
         };
         self.record(context, up.index, Record::Boot, command);
     }
@@ -516,8 +507,8 @@ impl Disks {
         disk.is_encrypted = opened.is_encrypted;
         disk.growth = opened.growth;
         disk.older = None;
-        (disk.replicas_max, disk.no_log, disk.write_cache) =
-            (opened.replicas_max, opened.no_log, opened.write_cache);
+        (disk.replicas_max, disk.lacks_log, disk.write_cache) =
+            (opened.replicas_max, opened.lacks_log, opened.write_cache);
         (disk.found, disk.contents) = (opened.chunks, not_told);
         self.positions.record_returned(Disk(up.uuid));
         Ok(())
@@ -593,7 +584,7 @@ impl Disks {
         entry.other_node_since = other_node.map(|now| entry.other_node_since.unwrap_or(now));
         match record_match {
             RecordMatch::Right => {
-                let table = logs::table_to_record(state, Some(record), up.uuid, entry.disk.replicas_max);
+                let table = logs::table_to_record(Some(record), up.uuid, entry.disk.replicas_max);
                 if let Some(command) = table.or_else(|| entry.disk.class_to_record(state)) {
                     self.record(context, index, Record::Place, command);
                 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use unibody_state::{Command, Disk, FORMAT_WITH_POSITIONS, State};
+use unibody_state::{Command, Disk, State};
 
 use super::Disks;
 use crate::agent::{Context, Input};
@@ -12,7 +12,7 @@ impl Disks {
     /// Proposes the saved positions that the state lacks. They were written to the node's directory first, so a full or hanging
     /// directory gets no proposal.
     pub(super) fn record_positions(&mut self, context: &Context, state: &State) {
-        if state.format < FORMAT_WITH_POSITIONS || Arc::strong_count(&self.positions.proposal) > 1 {
+        if Arc::strong_count(&self.positions.proposal) > 1 {
             return;
         }
         let mut commands = Vec::new();

@@ -15,7 +15,7 @@ pub(super) const DEVICE: DeviceId = DeviceId(0);
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) plane: Arc<Plane>,
-    /// The cluster's format has moves, so that no node goes back to a program without them.
+    /// The node is in a cluster, where VMs migrate.
     pub(super) has_moves: Arc<AtomicBool>,
     /// Unset while the export is held and waits for its volume.
     pub(super) volume: OnceLock<VolumeIndex>,

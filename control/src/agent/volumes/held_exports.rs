@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use unibody_client::text::chain;
 use unibody_dataplane::frontend::{DeviceConfig, Export, Handle, SavedExport};
 use unibody_dataplane::plane::VOLUMES_MAX;
-use unibody_state::{FORMAT_WITH_MIGRATION, NodeId, State, Volume};
+use unibody_state::{NodeId, State, Volume};
 
 use super::Volumes;
 use super::attachment::{Attachment, DetachAction};
@@ -55,17 +55,12 @@ impl HeldExport {
 }
 
 impl Volumes {
-    pub(super) fn follow_format(&self, context: &Context, state: &State) {
-        let has_moves = state.format >= FORMAT_WITH_MIGRATION && !context.is_alone();
+    pub(super) fn follow_settings(&self, context: &Context, state: &State) {
+        let has_moves = !context.is_alone();
         self.sessions.has_moves.store(has_moves, Ordering::Relaxed);
         let keeps_snapshots = &context.plane.pressure().keeps_snapshots;
         keeps_snapshots.store(!state.deletes_snapshots_early(), Ordering::Relaxed);
-        // Before `FORMAT_WITH_KEYS`, the node can be downgraded to a release that renews no sockets.
-        if let Some(host) = context
-            .host
-            .as_ref()
-            .filter(|_| has_moves && state.format >= unibody_state::FORMAT_WITH_KEYS)
-        {
+        if let Some(host) = context.host.as_ref().filter(|_| has_moves) {
             host.give_users();
         }
     }

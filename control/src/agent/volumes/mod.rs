@@ -144,7 +144,7 @@ impl Volumes {
         changes: Option<&Changed>,
         tick: bool,
     ) -> bool {
-        self.follow_format(context, state);
+        self.follow_settings(context, state);
         if tick {
             let exports = self
                 .attachments

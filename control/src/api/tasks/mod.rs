@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use unibody_client::tasks::{TaskSummary, Work};
-use unibody_state::{FORMAT_WITH_USERS, State as Control, Task, TaskState, TaskStep};
+use unibody_state::{State as Control, Task, TaskState, TaskStep};
 
 use super::admit::require;
 use super::events::Wording;
@@ -19,7 +19,6 @@ use super::extract::{JsonBody, Path};
 use super::{Api, Reply, activity};
 use crate::access::Identity;
 use crate::clock::now;
-use crate::cluster::handle::propose::check_format;
 use crate::duties::tasks::{Running, attempt};
 use crate::failure::{Failure, name_of};
 
@@ -123,8 +122,7 @@ pub(super) async fn submit_task(
     JsonBody(work): JsonBody<Work>,
 ) -> Result<(Extension<Wording>, Json<TaskSummary>), Failure> {
     require(&who, work.role())?;
-    let (view, _) = api.upgraded_view().await;
-    check_format(&view.state, FORMAT_WITH_USERS)?;
+    let (view, _) = api.view().await;
     if !view.state.tasks.contains_key(&id) {
         order::check_names(&view.state, &id, &work)?;
     }

@@ -5,14 +5,13 @@ use unibody_client::standby::StandbyAction;
 use unibody_client::tasks::{BackingUp, BackupChoice, Restoring, Source, VmVerb, Work};
 use unibody_client::text::size;
 use unibody_state::{
-    FORMAT_WITH_GUESTS, FORMAT_WITH_HOMES, FORMAT_WITH_RECOVERY, NAME_BYTES_MAX, NodeId, Refused, Role,
-    SCHEDULED_BACKUP, STANDBY_TASK, Secret, State, TaskOrder, is_name, scratch_volume,
+    NAME_BYTES_MAX, NodeId, Refused, Role, SCHEDULED_BACKUP, STANDBY_TASK, Secret, State, TaskOrder, is_name,
+    scratch_volume,
 };
 
 use crate::access::Identity;
 use crate::api::{Api, vms};
 use crate::clock::now;
-use crate::cluster::handle::propose::check_format;
 use crate::cluster::handle::room;
 use crate::duties::tasks::{choose_node, doomed};
 use crate::failure::{Failure, bad_request, conflict, find_node};
@@ -157,13 +156,6 @@ pub(super) fn new(
 ) -> Result<(TaskOrder, NodeId), Failure> {
     state.check_not_shut_down()?;
     let mut node = choose_node(api, state);
-    if matches!(
-        &work,
-        Work::ImportVm(_) | Work::EachVm(_) | Work::Restore(Restoring { replace: true, .. })
-    ) || matches!(&work, Work::CloneVm(new) if new.new_tpm == Some(true))
-    {
-        check_format(state, FORMAT_WITH_GUESTS)?;
-    }
     check_layout(state, &work)?;
     match &mut work {
         Work::CreateVm(new) => {
@@ -196,17 +188,13 @@ pub(super) fn new(
         }
         Work::EachVm(each) => each.vms.iter().try_for_each(|name| state.vm(name).map(drop))?,
         Work::ScheduledBackup(_) => return Err(conflict("only schedules submit this task: use `backup`")),
-        Work::Standby(work) => {
-            check_format(state, FORMAT_WITH_RECOVERY)?;
-            match work.action {
-                _ if !is_name(&work.name) => return Err(Refused::Name(work.name.clone()).into()),
-                StandbyAction::Follow => {}
-                StandbyAction::HandOver => _ = state.vm(&work.name)?,
-                _ => _ = state.standby(&work.name)?,
-            }
-        }
+        Work::Standby(work) => match work.action {
+            _ if !is_name(&work.name) => return Err(Refused::Name(work.name.clone()).into()),
+            StandbyAction::Follow => {}
+            StandbyAction::HandOver => _ = state.vm(&work.name)?,
+            _ => _ = state.standby(&work.name)?,
+        },
         Work::Bench(bench) => {
-            check_format(state, FORMAT_WITH_HOMES)?;
             node = find_node(state, &bench.node)?;
             state.check_serves(node)?;
         }

@@ -217,7 +217,6 @@ fn a_disk_records_which_of_its_replicas_are_in_sync() {
                 false,
                 &Default::default(),
                 crate::disks::Keying::PLAIN,
-                false,
             );
             let replicas = opened.map(|opened| opened.contents.replicas).unwrap_or_default();
             match replicas[..] {

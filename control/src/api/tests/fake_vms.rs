@@ -103,9 +103,6 @@ fn needs(definition: &Value) -> VmNeeds {
                 filter: Default::default(),
             }
         };
-        if key != "tap" {
-            needs.format = unibody_state::FORMAT_WITH_NETWORKS;
-        }
         match key {
             "net" => needs.nics.push(nic(NicLink::Network)),
             "address" => needs.nics[0].filter.addresses.push(value.parse().unwrap()),

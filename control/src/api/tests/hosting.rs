@@ -101,14 +101,11 @@ fn networks_are_created_edited_and_deleted() {
 fn the_mtu_of_a_network_is_lowered_to_what_all_nodes_carry() {
     let mut state = Control::default();
     state.apply(&add_node(NodeId(1), "n1", "10.0.0.1:7400")).unwrap();
-    assert!(
-        crate::cluster::handle::propose::check_format(&state, unibody_state::FORMAT_WITH_NETWORKS)
-            .unwrap_err()
-            .1
-            .error
-            .contains("upgrade")
-    );
-    state.apply(&Command::UseFormat { format: 9 }).unwrap();
+    state
+        .apply(&Command::UseFormat {
+            format: unibody_state::FORMAT,
+        })
+        .unwrap();
     let status = unibody_client::status::NodeStatus {
         mtu: Some(1230),
         ..Default::default()

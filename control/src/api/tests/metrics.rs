@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 use crate::api::{metric_names, metrics};
 
-/// Name and type of each metric of the first release.
+/// Name and type of each metric that release 0.5.0 documents.
 const RELEASED: &str = include_str!("released_metrics.txt");
 
 /// The type of a metric, and its values by their labels.
@@ -62,7 +62,10 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             let (name, help) = help.split_once(' ').unwrap();
-            assert!(!help.is_empty() && !help.contains('\\'), "{line}");
+            assert!(
+                !help.is_empty() && help != "No description." && !help.contains('\\'),
+                "{line}"
+            );
             assert!(described.insert(name), "described twice: {line}");
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').unwrap();
@@ -102,7 +105,7 @@ fn parse(text: &str) -> BTreeMap<String, Metric> {
 }
 
 #[test]
-fn every_released_name_is_served_beside_the_standard_one() {
+fn every_own_name_is_served() {
     let node = Node::start();
     node.post("/v1/volumes", json!({ "name": "v", "size": 8 << 20 }));
     node.wait("the volume is served", |status| {
@@ -162,24 +165,23 @@ fn every_released_name_is_served_beside_the_standard_one() {
         let metric = served.get(name).unwrap_or_else(|| panic!("{name} is not served"));
         assert_eq!(metric.kind, kind, "{name}");
     }
-    for (standard, alias, values) in [
-        (
-            "disk_device_busy_seconds_total",
-            "disk_device_busy_us",
-            (1.25, 1_250_000.0),
-        ),
-        ("disk_journal_size_bytes", "disk_journal_size", (8192.0, 2.0)),
-        ("disk_faults_injected_total", "disk_faults_injected", (1.0, 1.0)),
+    for (name, value) in [
+        ("disk_device_busy_seconds_total", 1.25),
+        ("disk_journal_size_bytes", 8192.0),
+        ("disk_faults_injected_total", 1.0),
     ] {
-        let value = |name| served[&format!("unibody_{name}")].values[&labels[..]];
-        assert_eq!((value(standard), value(alias)), values, "{standard}");
+        assert_eq!(
+            served[&format!("unibody_{name}")].values[&labels[..]],
+            value,
+            "{name}"
+        );
     }
     let health = ["health_passed", "temperature_celsius"]
         .map(|name| served[&format!("unibody_disk_{name}")].values[&labels[..]]);
     assert_eq!(health, [0.0, 61.0]);
     assert!(
-        !served.contains_key("unibody_volume_read_us"),
-        "a new metric needs no alias"
+        !served.contains_key("unibody_disk_journal_size"),
+        "each metric is served once"
     );
     let to_heal = served["unibody_volume_to_heal_bytes"].values[&volume[..]];
     assert_eq!(to_heal, f64::from(3 << 20));
@@ -206,12 +208,7 @@ fn histograms_are_cumulative_and_links_have_their_counters() {
         let values = served[&format!("unibody_{name}")].values.iter();
         Vec::from_iter(values.map(|(labels, value)| (&*labels.last().unwrap().1, *value)))
     };
-    let buckets = [
-        ("+Inf", 7.0),
-        ("0.000001", 1.0),
-        ("0.000002", 1.0),
-        ("0.000004", 3.0),
-    ];
+    let buckets = [("+Inf", 7.0), ("1e-06", 1.0), ("2e-06", 1.0), ("4e-06", 3.0)];
     assert_eq!(values("request_duration_seconds_bucket"), buckets);
     assert_eq!(values("request_duration_seconds_count"), [("read", 7.0)]);
     assert_eq!(values("request_duration_seconds_sum"), [("read", 1.5)]);
@@ -223,8 +220,8 @@ fn histograms_are_cumulative_and_links_have_their_counters() {
 fn standard_names_follow_the_conventions_of_prometheus() {
     assert!(metric_names::METRICS.is_sorted_by_key(|metric| metric.0));
     let mut names = BTreeSet::new();
-    for &(released_name, kind, help) in metric_names::METRICS {
-        let (name, _) = metric_names::standard(released_name, kind);
+    for &(own_name, kind, help) in metric_names::METRICS {
+        let (name, _) = metric_names::standard(own_name, kind);
         assert_eq!(
             name.ends_with("_total"),
             kind == metric_names::Kind::Counter,
@@ -234,7 +231,7 @@ fn standard_names_follow_the_conventions_of_prometheus() {
         assert!(!abbreviated.iter().any(|unit| name.ends_with(unit)), "{name}");
         assert!(help.ends_with('.'), "{name}: {help}");
         assert!(names.insert(name.to_string()), "{name} is used twice");
-        assert!(name == released_name || !metric_names::METRICS.iter().any(|other| other.0 == name));
+        assert!(name == own_name || !metric_names::METRICS.iter().any(|other| other.0 == name));
     }
 }
 

@@ -10,7 +10,7 @@ use super::*;
 
 /// A server without TLS, which counts its requests.
 struct PlainNode {
-address: String,
+    address: String,
     requests: Arc<AtomicUsize>,
     _runtime: tokio::runtime::Runtime,
 }
@@ -60,7 +60,10 @@ fn the_api_token_needs_tls_and_identifies_the_cluster() {
     let node = Node::start();
     assert_eq!(get(&node.address, &node.token, Security::Plain), Ok(403));
     assert_eq!(get(&node.address, &node.token, Security::Tls), Ok(200));
-assert_eq!(get(&node.address, "another", Security::Tls), Err(Some(Untrusted::Certificate)));
+    assert_eq!(
+        get(&node.address, "another", Security::Tls),
+        Err(Some(Untrusted::Certificate))
+    );
 }
 
 #[test]
@@ -70,12 +73,7 @@ fn a_server_without_tls_does_not_get_the_token() {
         get(&node.address, "token", Security::Tls),
         Err(Some(Untrusted::NoTls))
     );
-    let stream = Stream::open(
-        &Credentials::new("token"),
-        &node.address,
-        Security::Tls,
-        "/",
-    );
+    let stream = Stream::open(&Credentials::new("token"), &node.address, Security::Tls, "/");
     let why = stream.err().unwrap().to_string();
     assert!(why.contains("does not speak TLS"), "{why}");
     let refusal = unibody_client::Client::new(&node.address, "token")
@@ -87,7 +85,6 @@ fn a_server_without_tls_does_not_get_the_token() {
     );
     assert_eq!(node.requests(), 0);
 }
-
 
 #[test]
 fn stalled_handshakes_do_not_keep_others_out() {

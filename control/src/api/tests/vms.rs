@@ -83,34 +83,6 @@ fn starting_and_stopping_a_vm_does_not_change_its_definition() {
     assert_eq!(node.cluster.view().state.vms["m"].spec.memory, 59);
 }
 
-/// A node of an earlier release would not start a VM with a long name.
-#[test]
-fn long_names_are_refused_until_all_nodes_accept_them() {
-    use unibody_client::vm_control::VmNeeds;
-
-    use crate::api::vms::check_names;
-    let name = |bytes| "n".repeat(bytes);
-    let needs = |vm, volume| VmNeeds {
-        name: name(vm),
-        memory: 1,
-        volumes: vec![name(1), name(volume)],
-        nics: Vec::new(),
-        publish: Vec::new(),
-        ha: true,
-        rules: Default::default(),
-        labels: Default::default(),
-        format: 0,
-    };
-    let mut state = Control::default();
-    assert!(check_names(&state, &needs(48, 48)).is_ok());
-    for long in [needs(49, 1), needs(1, 49)] {
-        assert!(check_names(&state, &long).is_err());
-    }
-    let format = unibody_state::FORMAT;
-    state.apply(&Command::UseFormat { format }).unwrap();
-    assert!(check_names(&state, &needs(64, 64)).is_ok());
-}
-
 /// A new definition neither stops a VM nor changes the memory of its process.
 #[test]
 fn a_running_vm_keeps_its_memory_until_its_next_start() {

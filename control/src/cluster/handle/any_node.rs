@@ -59,7 +59,7 @@ impl ClusterNode {
 
 impl AnyNode for ClusterNode {
     fn state(&self) -> Result<Arc<State>, Failed> {
-        let (view, _) = self.runtime.block_on(self.handle.upgraded_view());
+        let (view, _) = self.runtime.block_on(self.handle.view());
         Ok(Arc::clone(&view.state))
     }
 

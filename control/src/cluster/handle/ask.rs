@@ -13,7 +13,7 @@ use unibody_client::definition::Definition;
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::NodeStatus;
 use unibody_client::vm_control::VmAct;
-use unibody_state::{FORMAT_WITH_VOLUME_REQUEST, NodeId, State};
+use unibody_state::{NodeId, State};
 use unibody_vmm_adapter::freeze_timeout;
 
 use super::ClusterHandle;
@@ -192,13 +192,9 @@ impl ClusterHandle {
         self.ask_all(state, LocalRequest::Status).await
     }
 
-    /// Like [`ClusterHandle::reports`], but without volumes where all nodes support that.
+    /// Like [`ClusterHandle::reports`], but without volumes .
     pub(crate) async fn disk_reports(&self, state: &Arc<State>) -> Reported {
-        let request = match state.format >= FORMAT_WITH_VOLUME_REQUEST {
-            true => LocalRequest::Disks,
-            false => LocalRequest::Status,
-        };
-        self.ask_all(state, request).await
+        self.ask_all(state, LocalRequest::Disks).await
     }
 
     async fn ask_all(&self, state: &Arc<State>, request: LocalRequest) -> Reported {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::connection::{Credentials, Security, describe, is_unsent};
 use unibody_client::socket::LINE_MAX;
-use unibody_state::{FORMAT_WITH_TLS, NodeId, State};
+use unibody_state::{NodeId, State};
 
 use crate::stream::{NODE_PROOF, PASSED_ON};
 

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use unibody_client::api::{ErrorCode, Problem};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::status::Lacks;
-use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State};
+use unibody_state::{NodeId, State};
 
 use super::ClusterHandle;
 use crate::cluster::leader::fit::{Candidate, Question, Survey, fits};
@@ -24,16 +24,9 @@ impl ClusterHandle {
     /// Asks all nodes of a question concurrently.
     pub(crate) async fn survey(&self, state: &State, question: Question) -> Survey {
         let names: Vec<String> = question.vms.keys().cloned().collect();
-        let mut answers = BTreeMap::new();
-        if state.format >= FORMAT_WITH_NETWORKS {
-            let asked: Vec<_> = question
-                .nodes
-                .iter()
-                .map(|node| self.lacks(state, *node, &names))
-                .collect();
-            let all = join_all(asked).await;
-            answers.extend(question.nodes.iter().copied().zip(all));
-        }
+        let asked = question.nodes.iter().map(|node| self.lacks(state, *node, &names));
+        let all = join_all(asked).await;
+        let answers = question.nodes.iter().copied().zip(all).collect();
         Survey { question, answers }
     }
 

@@ -4,10 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unibody_client::api::ErrorCode;
-use unibody_state::{
-    Applied, Attempt, Command, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_NETWORKS, FORMAT_WITH_USERS, Refused,
-    State,
-};
+use unibody_state::{Applied, Attempt, Command, Refused, State};
 
 use super::ClusterHandle;
 use crate::failure::{Effects, Failure, bad_request, conflict, explain, explain_timeout, unavailable};
@@ -21,8 +18,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for a majority to confirm the control state. After that it gets the last state that this
 /// node knows.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a request waits for a cluster of one node to raise its format. That normally takes one heartbeat.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refuses a request that needs a newer format than the cluster has.
 pub(crate) fn check_format(state: &State, format: u32) -> Result<(), Failure> {
@@ -81,15 +76,6 @@ impl ClusterHandle {
         }
     }
 
-    /// Like [`ClusterHandle::view`]. In a cluster that was just founded, it first waits for the format with networks.
-    pub(crate) async fn upgraded_view(&self) -> (Arc<View>, bool) {
-        let mut views = self.cluster.views();
-        let is_ready =
-            views.wait_for(|view| view.state.format >= FORMAT_WITH_NETWORKS || view.state.nodes.len() > 1);
-        drop(tokio::time::timeout(UPGRADE_TIMEOUT, is_ready).await);
-        self.view().await
-    }
-
     /// Proposes a command and waits for its outcome. A refusal is returned as a failure, explained for the user.
     pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
         let outcome = self.propose_raw(command).await?;
@@ -100,14 +86,6 @@ impl ClusterHandle {
     /// themselves.
     pub(crate) async fn propose_raw(&self, command: Command) -> Result<Result<Applied, Refused>, Failure> {
         let cluster = &self.cluster;
-        if command.format() >= FORMAT_WITH_NETWORKS && cluster.view().state.format < FORMAT_WITH_NETWORKS {
-            check_format(&self.upgraded_view().await.0.state, FORMAT_WITH_NETWORKS)?;
-        }
-        for format in [FORMAT_WITH_USERS, FORMAT_WITH_BACKUP_RULES] {
-            if command.format() >= format {
-                check_format(&cluster.view().state, format)?;
-            }
-        }
         let command = match &self.attempt {
             Some(attempt) => attempt.bind(crate::clock::now(), command),
             None => command,

@@ -6,8 +6,8 @@ use axum::http::StatusCode;
 use tokio::time::Instant;
 use unibody_client::api::{Attached, Problem};
 use unibody_client::local_request::LocalRequest;
-use unibody_client::status::{NodeStatus, VolumeStatus};
-use unibody_state::{Command, FORMAT_WITH_VOLUME_REQUEST, NodeId, State};
+use unibody_client::status::{ VolumeStatus};
+use unibody_state::{Command, NodeId, State};
 
 use super::ClusterHandle;
 use super::ask::ACTION_TIMEOUT;
@@ -45,14 +45,9 @@ pub(crate) async fn status_at(
     owner: NodeId,
     name: &str,
 ) -> Result<Option<VolumeStatus>, Problem> {
-    if state.format >= FORMAT_WITH_VOLUME_REQUEST {
-        let volume = name.to_owned();
-        let status = handle.ask(state, owner, LocalRequest::Volume { volume }).await?;
-        return serde_json::from_value(status).map_err(|error| error.to_string().into());
-    }
-    let value = handle.ask(state, owner, LocalRequest::Status).await?;
-    let status: NodeStatus = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    Ok(status.volumes.into_iter().find(|found| found.name == name))
+    let volume = name.to_owned();
+    let status = handle.ask(state, owner, LocalRequest::Volume { volume }).await?;
+    serde_json::from_value(status).map_err(|error| error.to_string().into())
 }
 
 /// Attaches a volume to the node with this name, and waits until it is served. Without a name the volume stays at its

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use unibody_dataplane::plane::VOLUMES_MAX;
 use unibody_state::planner::NodeHealth;
 use unibody_state::planner::hosts::{by_precedence, vms_on};
-use unibody_state::{Command, FORMAT_WITH_NETWORKS, NodeId, ReplicaState, State, Vm, Volume};
+use unibody_state::{Command, NodeId, ReplicaState, State, Vm, Volume};
 
 use super::fit::{Survey, VmPlacer};
 use super::vacate;
@@ -82,8 +82,7 @@ pub(super) fn is_over(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> b
 /// Takes the volumes from a node that is down, except those that [`Command::TakeVm`] takes with their VMs.
 fn take_volumes(state: &State, node: NodeId) -> Vec<Command> {
     let is_owned = |volume: &Volume| volume.owner == Some(node);
-    let goes_with_vm =
-        |name: &str| state.format >= FORMAT_WITH_NETWORKS && state.node_using(name) == Some(node);
+    let goes_with_vm = |name: &str| state.node_using(name) == Some(node);
     // VMs can stay on a lost node for long. Counting their volumes avoids a loop over all volumes in each round.
     let of_vms = vms_on(state, [node])
         .into_iter()
@@ -118,18 +117,11 @@ fn take_vms(state: &State, node: NodeId, seconds: u64, placer: &mut VmPlacer<'_>
         // would be handed to that node. Each round looks for room again.
         let to = vm.spec.run.then(|| placer.reserve(name, vm, None)).flatten();
         let (name, epoch) = (name.clone(), vm.epoch);
-        Some(match state.format >= FORMAT_WITH_NETWORKS {
-            true => Command::TakeVm {
-                name,
-                epoch,
-                waited,
-                to,
-            },
-            false => Command::PlaceVm {
-                name,
-                node: to,
-                epoch,
-            },
+        Some(Command::TakeVm {
+            name,
+            epoch,
+            waited,
+            to,
         })
     };
     vms_on(state, [node]).into_iter().filter_map(take).collect()
@@ -144,15 +136,6 @@ fn strand_vms(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
             name: name.clone(),
             epoch: vm.epoch,
         })
-}
-
-/// Most volumes that a node can own. While the state has format 6, some nodes may run an older version, which supports
-/// fewer.
-fn owned_max(state: &State) -> usize {
-    match state.format {
-        ..7 => 4096,
-        _ => VOLUMES_MAX,
-    }
 }
 
 /// Gives an owner to every volume without one, so that it heals. The owner is the node of the VM that uses the volume,
@@ -175,7 +158,7 @@ fn assign_owners(state: &State, health: &impl Fn(NodeId) -> NodeHealth) -> Vec<C
                 .servers()
                 .map(|(node, _)| *node)
                 .filter(|node| health(*node) == NodeHealth::Up)
-                .filter(|node| load.get(node).is_none_or(|&owned| owned < owned_max(state)))
+                .filter(|node| load.get(node).is_none_or(|&owned| owned < VOLUMES_MAX))
                 .max_by_key(|node| {
                     let owned = load.get(node).copied().unwrap_or(0);
                     (
@@ -232,7 +215,7 @@ fn place_vms(
     for (name, vm) in leaving.filter(|(_, vm)| vm.node.is_some_and(is_up) || vm.failover_wait().is_some()) {
         // The memory that was found for this VM when it was told to leave stays reserved until it has moved.
         placer.reserve(name, vm, None);
-        is_one_leaving |= vacate::has_turn(state, vm, now);
+        is_one_leaving |= vacate::has_turn(vm, now);
     }
     for (name, vm) in by_precedence(state, &counts.waiting) {
         let owner = |volume: &String| state.volumes.get(volume)?.owner;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use unibody_client::status::Lacks;
 use unibody_state::planner::hosts::{Hosts, obstacles};
-use unibody_state::{FORMAT_WITH_NETWORKS, NodeId, State, Vm};
+use unibody_state::{NodeId, State, Vm};
 
 /// VMs that need a node, and the nodes to ask about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,11 +27,9 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// What a node lacks for a VM.
-    pub(crate) fn missing(&self, state: &State, name: &str, vm: &Vm, node: NodeId) -> Vec<String> {
+    pub(crate) fn missing(&self, name: &str, vm: &Vm, node: NodeId) -> Vec<String> {
         match self.lacks(name, vm, node) {
             Some(lacks) => lacks.missing.clone(),
-            // Nodes of older releases cannot be asked. If a VM does not start there, they hand it to another node.
-            None if state.format < FORMAT_WITH_NETWORKS => Vec::new(),
             None => vec!["it has not answered whether it can run the VM".into()],
         }
     }
@@ -67,7 +65,7 @@ pub(crate) fn fits(
     };
     let mut reasons = obstacles(node, on.free, vm, vm.spec.memory);
     if !node.witness {
-        reasons.extend(survey.missing(state, name, vm, on.node));
+        reasons.extend(survey.missing(name, vm, on.node));
     }
     reasons.is_empty().then_some(()).ok_or(reasons)
 }
@@ -95,7 +93,7 @@ impl<'a> VmPlacer<'a> {
                 .lacks(name, vm, node)
                 .is_some_and(|lacks| lacks.failed.is_some());
             survey
-                .missing(state, name, vm, node)
+                .missing(name, vm, node)
                 .is_empty()
                 .then_some((!has_failed, Some(node) == preferred))
         })
@@ -104,7 +102,7 @@ impl<'a> VmPlacer<'a> {
     /// Reserves a target for the move of a VM. After a failed move the nodes take turns, by their numbers.
     pub(crate) fn reserve_target(&mut self, name: &str, vm: &Vm) -> Option<NodeId> {
         let VmPlacer { state, survey, hosts } = self;
-        let can = |node| Some(node) != vm.node && survey.missing(state, name, vm, node).is_empty();
+        let can = |node| Some(node) != vm.node && survey.missing(name, vm, node).is_empty();
         let Some(failed) = vm.last_move.as_ref().filter(|_| vm.drawn > 0) else {
             return hosts.reserve(name, vm, vm.memory(), |node| {
                 can(node).then_some((true, Some(node) == state.home_of(vm)))

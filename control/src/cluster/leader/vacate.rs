@@ -3,8 +3,7 @@
 
 use unibody_state::planner::hosts::vms_on;
 use unibody_state::{
-    Command, FORMAT_WITH_MIGRATION, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS, State, Vm,
-    VmMove,
+    Command, MigrationCommand, MoveCause, MoveOrder, NodeId, PAUSE_MAX_MS, State, Vm, VmMove,
 };
 
 use super::fit::VmPlacer;
@@ -19,11 +18,9 @@ const RETRY_S: [u64; ATTEMPTS as usize] = [5, 20, 300];
 const SHUTDOWN_S: u64 = 90;
 
 /// Whether a VM that was told to leave still has its turn. A guest may never shut down.
-pub(super) fn has_turn(state: &State, vm: &Vm, now: u64) -> bool {
-    match vm.failed_to_vacate(now) {
-        Some(last) => now.abs_diff(last.order.at) < SHUTDOWN_S,
-        None => state.format < FORMAT_WITH_MIGRATION,
-    }
+pub(super) fn has_turn(vm: &Vm, now: u64) -> bool {
+    vm.failed_to_vacate(now)
+        .is_some_and(|last| now.abs_diff(last.order.at) < SHUTDOWN_S)
 }
 
 /// The next step, if a VM fits on another node.
@@ -72,7 +69,7 @@ pub(crate) fn is_unmovable(state: &State, failed: &VmMove) -> bool {
 fn step(state: &State, placer: &mut VmPlacer<'_>, name: &str, vm: &Vm, now: u64) -> Option<Command> {
     let (failed, is_live_only) = (vm.failed_to_vacate(now), state.nodes[&vm.node?].live_only);
     let attempts = failed.map_or(0, attempts_used);
-    if state.format >= FORMAT_WITH_MIGRATION && !vm.stranded && (attempts < ATTEMPTS || is_live_only) {
+    if !vm.stranded && (attempts < ATTEMPTS || is_live_only) {
         let pause = |last: &VmMove| RETRY_S[last.repeats.min(ATTEMPTS - 1) as usize];
         if failed.is_some_and(|last| now.abs_diff(last.order.at) < pause(last))
             || state.running_drill().is_some()

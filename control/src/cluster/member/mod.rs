@@ -100,8 +100,8 @@ impl Member {
         dir: &Path,
         config: NodeConfig,
         start: &Start,
-upgrade_without: &[String],
- host: Arc<dyn VmHost>,
+        upgrade_without: &[String],
+        host: Arc<dyn VmHost>,
     ) -> Result<Self, AgentError> {
         config.check(dir)?;
         let listener = reach::listen(&config.listen, start)?;
@@ -153,11 +153,11 @@ upgrade_without: &[String],
         member.map_err(|error| config.explain_refusal(dir, start, error))?;
         config.check_role(dir, cluster.view().state.is_witness(node))?;
         if matches!(start, Start::Join(_)) && cluster.view().state.format < FORMAT_SERVED {
-return Err(ClusterError::NotUpgraded.into());
-}
-// The connections of users are closed meanwhile, so that their commands do not hang.
-cluster.pass_barrier(upgrade_without, || while users.try_recv().is_ok() {})?;
-cluster.watch_links();
+            return Err(ClusterError::NotUpgraded.into());
+        }
+        // The connections of users are closed meanwhile, so that their commands do not hang.
+        cluster.pass_barrier(upgrade_without, || while users.try_recv().is_ok() {})?;
+        cluster.watch_links();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("agent-io")

@@ -85,10 +85,6 @@ impl Member {
                 time,
             } => return self.cut(volumes, purpose, time, reply),
             LocalRequest::Survey { survey } => return self.survey(survey, reply),
-            // After these first two words, a leader of version 0.4.0 keeps all runs on its own node.
-            LocalRequest::Backups { .. } => Err(NodeError::Wrong(
-                "unknown variant `backups`: scheduled backups are tasks, see `unibody task list`".into(),
-            )),
             LocalRequest::AwaitLedger { count } => {
                 let ledgers = self.agent.ledgers.clone();
                 // Without a thread the reply is dropped, and the caller goes on.

@@ -304,53 +304,21 @@ fn a_hung_disk_does_not_block_is_short() {
     assert!(!store.is_short());
 }
 
-/// After a downgrade and an upgrade the latest snapshot is found, whichever version wrote it.
 #[test]
-fn released_versions_can_read_and_replace_the_snapshot() {
+fn an_incomplete_snapshot_does_not_replace_the_last_one() {
     let store = Store::open_on(Box::new(Faulty::default()), Path::new("nowhere"), Some(&[])).unwrap();
     let described = |index| SnapshotMeta {
         last_log_id: Some(at(1, index)),
         ..SnapshotMeta::default()
     };
-    // Released versions write only this table, and take everything in it for the snapshot.
-    let released_write = |index, bytes: &[u8]| {
-        let write = |write: &mut redb::WriteTransaction| {
-            let mut table = write.open_table(SNAPSHOT)?;
-            table.retain(|_, _| false)?;
-            for (number, piece) in (0..).zip(bytes.chunks(PIECE)) {
-                table.insert(number, piece)?;
-            }
-            put_into(write, "snapshot", &described(index))
-        };
-        store.write(write).unwrap();
-    };
-    let released_read = || {
-        let read = |db: &Database| {
-            let mut bytes = Vec::new();
-            for row in db.begin_read()?.open_table(SNAPSHOT)?.iter()? {
-                bytes.extend_from_slice(row?.1.value());
-            }
-            Ok(bytes)
-        };
-        store.with(read).unwrap()
-    };
     let bytes = |byte: u8| vec![byte; PIECE + 1];
-    let stored = || store.read_snapshot().unwrap().unwrap();
-    for round in [0, 10] {
-        released_write(round, &bytes(1));
-        assert!(stored() == (described(round), bytes(1)));
-        for more in 1..3 {
-            store.write_snapshot(&described(round + more), &bytes(2)).unwrap();
-            assert!(released_read() == bytes(2) && stored() == (described(round + more), bytes(2)));
-        }
-        // An incomplete snapshot does not replace the last one.
-        let mut torn = store.clone();
-        let successes = Mutex::new(1);
-        torn.pace = Some(Arc::new(move |_| match std::mem::take(&mut *lock(&successes)) {
-            0 => Err(std::io::ErrorKind::StorageFull.into()),
-            _ => Ok(()),
-        }));
-        torn.write_snapshot(&described(round + 3), &bytes(3)).unwrap_err();
-        assert!(released_read() == bytes(2) && stored() == (described(round + 2), bytes(2)));
-    }
+    store.write_snapshot(&described(1), &bytes(1)).unwrap();
+    let mut torn = store.clone();
+    let successes = Mutex::new(1);
+    torn.pace = Some(Arc::new(move |_| match std::mem::take(&mut *lock(&successes)) {
+        0 => Err(std::io::ErrorKind::StorageFull.into()),
+        _ => Ok(()),
+    }));
+    torn.write_snapshot(&described(2), &bytes(2)).unwrap_err();
+    assert!(store.read_snapshot().unwrap().unwrap() == (described(1), bytes(1)));
 }

@@ -170,8 +170,7 @@ impl LocalState {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (State::default(), 0, Found::default()),
             Err(source) => return Err(system("reading", &path)(source)),
         };
-        // An older program would ignore the log of changes. So changes are appended only to a file that such a program
-        // refuses.
+        // The log of changes is replayed by the rules of the file's format. So a file of an older format gets no further changes.
         let is_newest = state.format == FORMAT;
         let Found {
             is_whole,

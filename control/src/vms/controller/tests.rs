@@ -112,14 +112,11 @@ fn a_vm_that_should_stop_or_leave_is_killed_only_after_a_timeout_that_was_asked_
 #[test]
 fn the_other_node_has_room_and_is_not_being_drained() {
     let mut state = state();
-    let choose = |state: &State, memory| {
-        [0, 1, u128::MAX].map(|random_number| choose_other_node(state, A, memory, random_number))
-    };
-    assert_eq!(choose(&state, 1 << 29), [Some(B); 3]);
-    assert_eq!(choose(&state, 1 << 31), [None; 3]);
+    assert!(fits_elsewhere(&state, A, 1 << 29));
+    assert!(!fits_elsewhere(&state, A, 1 << 31));
     let drain = Command::Drain { node: B, on: true };
     state.apply(&drain).unwrap();
-    assert_eq!(choose(&state, 1 << 29), [None; 3]);
+    assert!(!fits_elsewhere(&state, A, 1 << 29));
 }
 
 #[test]

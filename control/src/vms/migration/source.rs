@@ -1,6 +1,6 @@
 //! The source of a move: it copies the guest, holds its exports, and proposes the switch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, };
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -10,9 +10,7 @@ use unibody_client::moves::MoveProgress;
 use unibody_client::text::size;
 use unibody_client::vm_control::NicLink;
 use unibody_dataplane::frontend::Handle;
-use unibody_state::{
-    Command, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS, MigrationCommand, MoveCause, Obstacle, Verdict, VmMove,
-};
+use unibody_state::{Command, MigrationCommand, MoveCause,  Verdict, VmMove};
 
 use super::link::{FRAME_MAX, Link, Word, within};
 use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};
@@ -119,14 +117,8 @@ impl<'a> Source<'a> {
             .filter(|vm| placement(&context.state_dir, name) == Some(vm.epoch));
         let vm = vm.ok_or("it is about to be restarted")?;
         // An edit that waits for a restart may have added and removed volumes.
-        let can_move = match view.state.format >= FORMAT_WITH_GUESTS {
-            true => needs
-                .volumes
-                .iter()
-                .all(|has| view.state.vm_using(has).is_none_or(|user| user == name)),
-            false => BTreeSet::from_iter(&needs.volumes) == BTreeSet::from_iter(&vm.spec.volumes),
-        };
-        if !can_move {
+        let is_free = |has: &String| view.state.vm_using(has).is_none_or(|user| user == name);
+        if !needs.volumes.iter().all(is_free) {
             return Err(format!(
                 "it runs with other volumes than its definition has: `unibody vm reboot {name}` gives it those"
             ));
@@ -140,10 +132,6 @@ impl<'a> Source<'a> {
             let gives_up = waited > CONNECT_TIMEOUT || part.cancelled.load(Ordering::Relaxed);
             Ok((gives_up || !handles.iter().any(is_awaited)).then_some(()))
         })?;
-        // The target would refuse the queues only after the switch.
-        if view.state.format < FORMAT_WITH_FILTERS && handles.iter().any(|(handle, _)| handle.needs_annex()) {
-            return Err(Obstacle::NeedsUpgrade.to_string());
-        }
         let link = |link| match link {
             NicLink::Network(name) => unibody_state::Link::Network(name),
             NicLink::Tap(name) => unibody_state::Link::Tap(name),

@@ -14,12 +14,12 @@ pub(crate) struct Concern {
 }
 
 fn is_confirmed(state: &State, Tracking { ancestry, .. }: &Tracking) -> bool {
-    ancestry.confirmed && state.recovery.home.as_ref() == Some(&ancestry.home)
+    ancestry.confirmed && state.recovery.maker.as_ref() == Some(&ancestry.maker)
 }
 
 fn is_backed_up(state: &State, name: &str, vm: bool, Tracking { ancestry, .. }: &Tracking) -> bool {
     let mut jobs = state.backups.schedules.iter().map(|schedule| &schedule.job);
-    ancestry.at.count > 0 && state.recovery.home.as_ref() == Some(&ancestry.home)
+    ancestry.at.count > 0 && state.recovery.maker.as_ref() == Some(&ancestry.maker)
         || jobs.any(|job| job.name == name && job.vm == vm)
 }
 

@@ -1,7 +1,7 @@
 //! Starts the runs that are due, and records their outcomes. The leader of a cluster does this, or a standalone node.
 //!
-//! From control format 21 on, a cluster's run is a task on the owner of its volumes, so a new leader finds it in the state.
-//! Otherwise the run is a child process of this node, and ends with the scheduler.
+//! A cluster's run is a task on the owner of its volumes, so a new leader finds it in the state.
+//! A standalone node's run is its child process, and ends with the scheduler.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use unibody_client::backups::{BackupOrder, Tended};
 use unibody_client::calendar::Period;
 use unibody_state::{
-    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command,
-    FORMAT_WITH_BACKUP_RULES, NodeId, State, TaskStep,
+    BACKUP_ERROR_BYTES_MAX, BackupCommand, BackupJob, BackupRun, BackupSchedule, Backups, Command, NodeId,
+    State, TaskStep,
 };
 
 use super::process::Process;
@@ -29,19 +29,11 @@ pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(210);
 pub(super) const SUBMIT_SECONDS: u64 = 60;
 
 /// Where runs can start.
-pub(crate) struct Servers {
-    /// This node.
-    pub(crate) me: NodeId,
-    /// The environment variables with which a child process reaches this node.
-    pub(crate) environment: Vec<(&'static str, OsString)>,
-    /// How long each server of the cluster has been silent. Empty on a standalone node.
-    pub(crate) silence: BTreeMap<NodeId, Duration>,
-}
-
-impl Servers {
-    fn run_tasks(&self, state: &State) -> bool {
-        !self.silence.is_empty() && state.format >= FORMAT_WITH_BACKUP_RULES
-    }
+pub(crate) enum Servers {
+    /// How long each server of the cluster has been silent.
+    Cluster(BTreeMap<NodeId, Duration>),
+    /// The environment variables with which a child process reaches this standalone node.
+    Alone(Vec<(&'static str, OsString)>),
 }
 
 enum Stage {
@@ -303,17 +295,14 @@ impl Scheduler {
 
     /// The owner if that answers, and otherwise the least busy server. `None` while the run has to wait.
     fn choose(&self, servers: &Servers, state: &State, owner: Option<NodeId>) -> Option<NodeId> {
-        let silence = owner.and_then(|owner| servers.silence.get(&owner));
+        let Servers::Cluster(silences) = servers else {
+            return Some(NodeId::LOCAL);
+        };
+        let silence = owner.and_then(|owner| silences.get(&owner));
         if silence.is_some_and(|silence| (SILENCE_MAX..FAILOVER_TIMEOUT).contains(silence)) {
             return None;
         }
-        if !servers.run_tasks(state) {
-            return Some(servers.me);
-        }
-        let answering = servers
-            .silence
-            .iter()
-            .filter(|(_, silence)| **silence < SILENCE_MAX);
+        let answering = silences.iter().filter(|(_, silence)| **silence < SILENCE_MAX);
         answering.map(|(node, _)| *node).min_by_key(|&node| {
             let is_vacating = state.nodes.get(&node).is_some_and(|node| node.is_vacating());
             (Some(node) != owner, is_vacating, self.runs_on(node).count())
@@ -338,7 +327,12 @@ impl Scheduler {
             time: now,
             prune,
         };
-        let stage = if servers.run_tasks(state) {
+        let stage = if let Servers::Alone(environment) = servers {
+            match Process::start(schedule, prune, environment) {
+                Ok(process) => Stage::Process(process),
+                Err(why) => Stage::Ended(Err(format!("its process cannot be started: {why}"))),
+            }
+        } else {
             let (id, submit) = tasks::submit(state, schedule, &order, node);
             match leader.commit(submit) {
                 Ok(()) => Stage::Task(id),
@@ -348,11 +342,6 @@ impl Scheduler {
                     return Err(why);
                 }
                 Err(why) => Stage::Ended(Err(format!("its task cannot be submitted: {why}"))),
-            }
-        } else {
-            match Process::start(schedule, prune, &servers.environment) {
-                Ok(process) => Stage::Process(process),
-                Err(why) => Stage::Ended(Err(format!("its process cannot be started: {why}"))),
             }
         };
         self.add(order, node, stage);

@@ -10,8 +10,7 @@ use unibody_client::snapshots::Survey;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{add_disk, attach, create_volume, numbered_node};
 use unibody_state::{
-    BackupRepository, Disk, FORMAT, FORMAT_WITH_BACKUP_RULES, Named, NodeId, Purpose, Retention, State,
-    TaskOutcome, TaskStep, Timing,
+    BackupRepository, Disk, FORMAT, Named, NodeId, Purpose, Retention, State, TaskOutcome, TaskStep, Timing,
 };
 
 use super::scheduler::{FAILOVER_TIMEOUT, SUBMIT_SECONDS};
@@ -73,6 +72,7 @@ fn a_failed_run_that_made_its_backup_waits_for_the_next_period() {
 
 /// Three nodes, of which the first leads.
 struct World {
+    is_alone: bool,
     state: State,
     leader: Scheduler,
     silence: [Duration; 3],
@@ -170,6 +170,7 @@ impl World {
             }
         }
         World {
+            is_alone: false,
             state,
             leader: Scheduler::default(),
             silence: Default::default(),
@@ -184,10 +185,9 @@ impl World {
     fn after(&mut self, seconds: u64) -> [String; 3] {
         self.now += seconds;
         let (mut leader, now) = (std::mem::take(&mut self.leader), self.now);
-        let servers = Servers {
-            me: NodeId(1),
-            environment: vec![("UNIBODY_API", "none".into())],
-            silence: (1..).map(NodeId).zip(self.silence).collect(),
+        let servers = match self.is_alone {
+            true => Servers::Alone(Vec::new()),
+            false => Servers::Cluster((1..).map(NodeId).zip(self.silence).collect()),
         };
         if leader.has_work(&self.state, now) {
             leader.round(&RefCell::new(&mut *self), &servers, now).ok();
@@ -337,7 +337,7 @@ fn the_run_of_a_removed_schedule_is_cancelled_also_by_a_new_leader_and_after_a_l
 }
 
 #[test]
-fn in_an_older_format_the_leader_has_two_processes_that_end_with_their_schedules() {
+fn a_standalone_node_has_two_processes_that_end_with_their_schedules() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("program");
     // The runs of a and b last until they are stopped.
@@ -346,7 +346,7 @@ fn in_an_older_format_the_leader_has_two_processes_that_end_with_their_schedules
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o700)).unwrap();
     crate::set_program(program);
     let mut world = World::new(["", "a", "bc"]);
-    world.state.format = FORMAT_WITH_BACKUP_RULES - 1;
+    world.is_alone = true;
     let has_run = |world: &mut World| {
         std::thread::sleep(Duration::from_millis(10));
         assert_eq!(world.after(0), [""; 3]);

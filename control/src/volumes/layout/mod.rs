@@ -7,8 +7,8 @@ use unibody_client::layout::{Code, NewLayout};
 
 use unibody_state::planner::classes::{classes, domains, of_mirrors};
 use unibody_state::{
-    ANY_CLASS, Command, DiskRecord, FORMAT_WITH_LAYOUTS, FORMAT_WITH_SAFE_DEFAULTS, Layout, LayoutCommand,
-    MIRROR_MAX, Refused, Scheme, State, StorageSettings, Volume,
+    ANY_CLASS, Command, DiskRecord, FORMAT_WITH_SAFE_DEFAULTS, Layout, LayoutCommand, MIRROR_MAX, Refused,
+    Scheme, State, StorageSettings, Volume,
 };
 
 /// The fewest copies of a volume that asks for nothing.
@@ -17,11 +17,6 @@ const COPIES_DEFAULT: u32 = 2;
 pub(crate) const MANY_DISKS: usize = 12;
 /// With so many failure domains, one can be emptied although volumes have three copies.
 const DOMAINS_FOR_THREE: usize = 4;
-
-pub(crate) fn check_format(state: &State) -> Result<(), Refused> {
-    unibody_state::require_format(state.format, FORMAT_WITH_LAYOUTS)
-        .map_err(|why| Refused::Conflict(why.into()))
-}
 
 /// The fastest class with so many failure domains, if there are several classes.
 fn fastest(state: &State, needed: u32) -> Option<String> {
@@ -100,9 +95,6 @@ pub(crate) fn resolve(
     new: &NewLayout,
     mirror: Option<u32>,
 ) -> Result<(Layout, u32), Refused> {
-    if !new.is_empty() {
-        check_format(state)?;
-    }
     let mut layout = old.map(|old| Layout::clone(&old.layout)).unwrap_or_default();
     layout.code = new.code.map_or(layout.code, |code| code.0);
     layout.cold_after = new.cold_after.or(layout.cold_after);
@@ -224,7 +216,6 @@ pub(crate) fn default_warning(state: &State) -> Option<String> {
 
 /// The command that sets the code of new volumes.
 pub(crate) fn set_default(state: &State, Code(scheme): Code) -> Result<Command, Refused> {
-    check_format(state)?;
     scheme
         .into_iter()
         .try_for_each(|scheme| check_scheme(state, scheme, None))?;

@@ -11,8 +11,7 @@ pub(crate) use status::describe;
 use unibody_client::api::Problem;
 use unibody_client::salvage::{SalvageAction, SalvagePlan, SalvageRequest};
 use unibody_state::{
-    AbsentDisk, Command, Disk, FORMAT_WITH_STAMPS, Named, RestoredCommand, SalvageCommand, State,
-    require_format,
+    AbsentDisk, Command, Disk, Named, RestoredCommand, SalvageCommand, State, 
 };
 
 use crate::random::random;
@@ -39,7 +38,6 @@ pub(crate) fn perform(
 ) -> Result<SalvagePlan, Failed> {
     let volume = state.volume(name)?;
     let refuse = |why: String| Err(Failed::Other(why.into()));
-    require_format(state.format, FORMAT_WITH_STAMPS)?;
     if let Some(why) = state
         .with_bases(name)
         .find_map(|(name, _)| outage.held_back.get(name))

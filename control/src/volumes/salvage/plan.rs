@@ -66,12 +66,10 @@ fn parts(name: &str, volume: &Volume, can_be_read: &dyn Fn(Disk) -> bool) -> Vec
 }
 
 fn sentence(part: &SalvagePart) -> String {
-    let time = part
-        .time
-        .and_then(|time| chrono::DateTime::from_timestamp(time.try_into().ok()?, 0));
+    let time = part.time.map(unibody_client::text::timestamp);
     let fate = match (part.source, time) {
         (SalvageSource::Replica, Some(time)) => {
-            &format!("go back to about {}", time.format("%Y-%m-%d %H:%M:%S UTC"))
+            &format!("go back to about {}", time.strftime("%Y-%m-%d %H:%M:%S UTC"))
         }
         (SalvageSource::Replica, None) => {
             "go back to when their copy went stale, at a time that was not recorded"

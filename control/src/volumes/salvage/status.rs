@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
-use unibody_state::{DAMAGED_MAX, Disk, FORMAT_WITH_DAMAGE, ReplicaState, State, Volume, shell_word};
+use unibody_state::{DAMAGED_MAX, Disk, ReplicaState, State, Volume, shell_word};
 
 use super::Outage;
 use super::plan::bytes_of;
@@ -115,11 +115,7 @@ fn damage(state: &State, status: &VolumeStatus) -> Option<String> {
         ))
     })
     };
-    of_state.or_else(of_blocks).or_else(|| {
-        let blocks = status.counters.get("blocks_lost");
-        let blocks = blocks.filter(|&blocks| blocks > 0 && state.format < FORMAT_WITH_DAMAGE)?;
-        Some(format!("{blocks} blocks have been found without a valid copy since it was attached. They are I/O errors until they are written"))
-    })
+    of_state.or_else(of_blocks)
 }
 
 /// Completes the status of a volume.

@@ -38,13 +38,12 @@ enum Chore {
 
 /// The name of the snapshot of the hour, day or week that contains a time.
 fn scheduled_name(period: Period, time: u64) -> String {
-    let time = chrono::DateTime::from_timestamp(time.try_into().unwrap_or_default(), 0).unwrap_or_default();
     let form = match period {
         Period::Hourly => "hourly-%Y-%m-%d-%H",
         Period::Daily => "daily-%Y-%m-%d",
         Period::Weekly => "weekly-%G-W%V",
     };
-    time.format(form).to_string()
+    unibody_client::text::timestamp(time).strftime(form).to_string()
 }
 
 /// Whether the time of a snapshot is over. `newer` snapshots have the same schedule.

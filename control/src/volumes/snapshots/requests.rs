@@ -8,11 +8,9 @@ use unibody_client::api::Cause;
 use unibody_client::snapshots::{Action, Kind, NewClones, SnapshotList, SnapshotRequest, SnapshotSummary};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
-use unibody_state::planner::homes;
 use unibody_state::{
-    BEFORE_RESTORE, Command, FORMAT_WITH_SNAPSHOTS, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused,
-    Replica, ReplicaState, Retained, SalvageCommand, SnapshotCommand, State, Volume, is_name, is_of_backup,
-    require_format,
+    BEFORE_RESTORE, Command, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused, Replica, ReplicaState,
+    Retained, SalvageCommand, SnapshotCommand, State, Volume, is_name, is_of_backup, 
 };
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};
@@ -72,7 +70,6 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
         if is_for_volume { Kind::Volume } else { request.kind },
         &request.name,
     )?;
-    require_format(state.format, FORMAT_WITH_SNAPSHOTS)?;
     let having = |name: &str| {
         let has = |volume: &&Named| part(&state, volume, name).is_some();
         let having: Vec<_> = volumes.iter().filter(has).cloned().collect();
@@ -374,7 +371,7 @@ fn clone_snapshot(
             instance: random(),
             chunks,
         });
-        any_node.commit(layout.with_home(clone, homes::of_new(&state, near)))?;
+        any_node.commit(layout.with_home(clone, near))?;
     }
     Ok(())
 }

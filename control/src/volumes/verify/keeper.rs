@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::mirror::{Correction, Divergence};
 use unibody_dataplane::plane::{Pass, Verified, Verifier};
-use unibody_state::{
-    Command, Disk, EventKind, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, State, VerifyCommand, Volume,
-};
+use unibody_state::{Command, Disk, EventKind, Finding, Named, NodeId, State, VerifyCommand, Volume};
 
 use super::{describe, saved};
 use crate::volumes::{AnyNode, Failed};
@@ -84,7 +82,7 @@ impl Keeper {
         };
         let passes: Vec<Pass> = owned().filter_map(|(_, volume)| pass(volume)).collect();
         let is_due = self.recorded.elapsed() >= RECORD_INTERVAL;
-        if passes.is_empty() && !is_due || state.format < FORMAT_WITH_VERIFICATION {
+        if passes.is_empty() && !is_due {
             return;
         }
         let reports = self.verifier.follow(passes);

@@ -12,9 +12,7 @@ use std::collections::BTreeSet;
 pub(crate) use keeper::{INTERVAL, Keeper};
 use unibody_client::replicas::{VerifyAction, VerifySummary};
 use unibody_dataplane::ids::REGIONS_PER_CHUNK;
-use unibody_state::{
-    Command, Disk, FORMAT_WITH_VERIFICATION, Finding, Named, NodeId, State, VerifyCommand, require_format,
-};
+use unibody_state::{Command, Disk, Finding, Named, NodeId, State, VerifyCommand, };
 
 use crate::volumes::{AnyNode, Failed};
 
@@ -66,7 +64,6 @@ pub(crate) fn perform(
 ) -> Result<VerifySummary, Failed> {
     let state = any_node.state()?;
     let volume = state.volume(name)?;
-    require_format(state.format, FORMAT_WITH_VERIFICATION)?;
     let verification = &volume.verification;
     let command = match action {
         Some(VerifyAction::Begin) => VerifyCommand::Begin,

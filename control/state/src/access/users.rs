@@ -11,10 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{
-    Applied, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_USERS, NetworkRights, Refused, State, check_limit,
-    check_range, is_name,
-};
+use crate::{Applied, NetworkRights, Refused, State, check_limit, check_range, is_name};
 
 /// Limit on the users, on the named tokens, and on each list of [`OperatorRights`].
 const ENTRIES_MAX: usize = 1000;
@@ -208,19 +205,6 @@ pub enum AccessCommand {
     Erased(String),
     /// Records that a disk is encrypted. Since format 28.
     Encrypted(crate::Disk),
-}
-
-impl AccessCommand {
-    /// See [`Command::format`](crate::Command::format).
-    pub(crate) fn format(&self) -> u32 {
-        match self {
-            AccessCommand::AddToken(_, NamedToken { maker: Some(_), .. })
-            | AccessCommand::Network(..)
-            | AccessCommand::Encrypted(_)
-            | AccessCommand::Erased(_) => FORMAT_WITH_SAFE_DEFAULTS,
-            _ => FORMAT_WITH_USERS,
-        }
-    }
 }
 
 fn check_new<T>(all: &BTreeMap<String, T>, name: &str, what: &str) -> Result<(), Refused> {

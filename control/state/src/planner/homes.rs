@@ -13,8 +13,8 @@ use unibody_dataplane::ids::CHUNK;
 use super::balance::{DiskUsage, Shift, is_at_rest};
 use super::{Candidate, PlacementTable};
 use crate::{
-    Command, Disk, FORMAT_WITH_HOMES, LayoutCommand, MoveCause, MoveOutcome, Named, NodeId, Replica,
-    ReplicaState, State, Vm, Volume,
+    Command, Disk, LayoutCommand, MoveCause, MoveOutcome, Named, NodeId, Replica, ReplicaState, State, Vm,
+    Volume,
 };
 
 /// The limit for homes, percent of a disk's size.
@@ -51,11 +51,6 @@ pub fn can_hold(state: &State, usage: &DiskUsage, node: NodeId, chunks: u32) -> 
     let bytes: u64 = own.iter().map(|(disk, _)| disk.bytes).sum();
     let more = (u64::from(chunks) * CHUNK).div_ceil((bytes / 100).max(1));
     own.iter().all(|(_, used)| *used + more <= crate::FULL_PERCENT)
-}
-
-/// The home of a new volume that this node will use.
-pub fn of_new(state: &State, near: Option<NodeId>) -> Option<NodeId> {
-    near.filter(|_| state.format >= FORMAT_WITH_HOMES)
 }
 
 impl Candidate<'_> {
@@ -236,7 +231,7 @@ impl Stays {
     pub fn pass(&mut self, state: &State, minutes: u32) -> Vec<Command> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
         for vm in state.vms.values() {
-            let Some(node) = of_new(state, vm.node).filter(|_| !vm.stranded) else {
+            let Some(node) = vm.node.filter(|_| !vm.stranded) else {
                 continue;
             };
             let volumes = vm

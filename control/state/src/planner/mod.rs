@@ -279,7 +279,7 @@ pub fn plan_chunks_near(
     }
     let mut plan = Vec::with_capacity(count as usize);
     let mut chosen = Vec::with_capacity(copies as usize);
-    let home = homes::of_new(state, near);
+    let home = near;
     for _ in 0..count {
         chosen.clear();
         let at_home = home.and_then(|node| table.home_disk(node, |_| true));

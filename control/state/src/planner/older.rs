@@ -4,14 +4,10 @@
 use unibody_dataplane::planted::{self, Bug};
 
 use super::ObservedState;
-use crate::{Command, Disk, FORMAT_WITH_POSITIONS, OlderDisk, State};
+use crate::{Command, Disk, OlderDisk, State};
 
 /// Plans the commands that have older copies rebuilt, for those whose data is all in service elsewhere.
 pub(super) fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
-    if state.format < FORMAT_WITH_POSITIONS {
-        // Some node does not support the command yet, so the whole batch would be refused.
-        return Vec::new();
-    }
     let is_known = |older: &OlderDisk| {
         let record = state.disks.get(&Disk(older.disk));
         record.is_none_or(|record| record.older == Some(older.found))

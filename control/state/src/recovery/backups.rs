@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Applied, FORMAT_WITH_ANCESTRY, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SAFE_DEFAULTS,
-    FORMAT_WITH_SNAPSHOTS, Refused, State, check_limit, check_range, is_default, is_name,
+    Applied, FORMAT_WITH_BACKUP_RULES, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_SNAPSHOTS, Refused, State,
+    check_limit, check_range, is_default, is_name,
 };
 
 /// The beginning of the names of the snapshots of runs. A backup is needed most when disks are full, so these are taken at
@@ -161,21 +161,10 @@ pub enum BackupCommand {
 }
 
 /// The oldest format that has such a schedule.
-fn format_of(keep: Retention, when: &Timing) -> u32 {
+pub(crate) fn format_of(keep: Retention, when: &Timing) -> u32 {
     match keep.last == 0 && keep.monthly == 0 && when.is_empty() {
         true => FORMAT_WITH_SNAPSHOTS,
         false => FORMAT_WITH_BACKUP_RULES,
-    }
-}
-
-impl BackupCommand {
-    pub(crate) fn format(&self) -> u32 {
-        match self {
-            Self::Schedule { keep, when, .. } => format_of(*keep, when),
-            Self::Track(_) => FORMAT_WITH_ANCESTRY,
-            Self::Rule(_) | Self::Since(_) => FORMAT_WITH_BACKUP_RULES,
-            Self::Connect(_) | Self::Disconnect(_) | Self::Ran { .. } => FORMAT_WITH_SNAPSHOTS,
-        }
     }
 }
 

@@ -47,9 +47,9 @@ pub struct Recovery {
     /// A ledger is [ahead](Kinship::Ahead), so none is overwritten.
     #[serde(skip_serializing_if = "is_default")]
     pub is_outdated: bool,
-    /// The [home](crate::Ancestry::home) of this state's branches. The first of them draws it, and each rescue. Since format 24.
-    #[serde(skip_serializing_if = "is_default")]
-    pub home: Option<String>,
+    /// The [maker](crate::Ancestry::maker) of this state's branches. The first of them draws it, and each rescue. Since format 24.
+    #[serde(rename = "home", skip_serializing_if = "is_default")]
+    pub maker: Option<String>,
     rescues: u32,
     count: u64,
     /// The latest eras, each with the count before its first change.
@@ -124,9 +124,9 @@ impl Recovery {
         }
     }
 
-    /// Makes all earlier ledgers a part of the past. The state that wrote them may still be in use, so this one gets another home.
+    /// Makes all earlier ledgers a part of the past. The state that wrote them may still be in use, so this one gets another maker.
     pub(crate) fn supersede(&mut self, format: u32, random: u128) {
-        self.home = (format >= FORMAT_WITH_ANCESTRY).then(|| format!("{:016x}", random as u64));
+        self.maker = (format >= FORMAT_WITH_ANCESTRY).then(|| format!("{:016x}", random as u64));
         (self.rescues, self.is_outdated) = (self.rescues.saturating_add(1), false);
     }
 

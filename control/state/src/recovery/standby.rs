@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{
-    Ancestry, Applied, DEFINITION_MAX, FORMAT_WITH_ANCESTRY, FORMAT_WITH_RECOVERY, Keep, Point, Refused,
-    State, VM_VOLUMES_MAX, VMS_MAX, check_limit, check_range, is_name,
+    Ancestry, Applied, DEFINITION_MAX, Keep, Point, Refused, State, VM_VOLUMES_MAX, VMS_MAX, check_limit,
+    check_range, is_name,
 };
 
 /// The beginning of the names of a standby's snapshots. 16 hexadecimal digits follow.
@@ -87,18 +87,6 @@ pub enum StandbyCommand {
         /// Starts its VM.
         start: bool,
     },
-}
-
-impl StandbyCommand {
-    pub(crate) fn format(&self) -> u32 {
-        match self {
-            Self::Rename(_)
-            | Self::Advance(RecoveryPoint {
-                ancestry: Some(_), ..
-            }) => FORMAT_WITH_ANCESTRY,
-            _ => FORMAT_WITH_RECOVERY,
-        }
-    }
 }
 
 impl State {

@@ -147,7 +147,6 @@ impl State {
         self.volumes.counts().unhealthy.keys().find(has_one).cloned()
     }
 
-
     /// Stops counting on the old copies on a disk. If it `is_gone`, its replicas do not count as partial either.
     pub(crate) fn forget_copies(&mut self, disk: Disk, is_gone: bool) {
         let is_gone = is_gone && self.format >= crate::FORMAT_WITH_STAMPS;

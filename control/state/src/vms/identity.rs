@@ -59,17 +59,6 @@ pub enum VmCommand {
     PoweredOff(u32),
 }
 
-impl VmCommand {
-    /// See [`Command::format`](crate::Command::format).
-    pub(crate) fn format(&self) -> u32 {
-        match self {
-            VmCommand::PoweredOff(_) => crate::FORMAT_WITH_SAFE_DEFAULTS,
-            VmCommand::Rebooted(_) => crate::FORMAT_WITH_ADDRESSES,
-            _ => crate::FORMAT_WITH_GUESTS,
-        }
-    }
-}
-
 impl State {
     pub(crate) fn apply_vm(&mut self, name: &str, command: &VmCommand) -> Result<Applied, Refused> {
         match command {

@@ -54,11 +54,6 @@ impl Handle {
             || self.with(|session| session.is_some_and(|session| session.has_left_requests()))
     }
 
-    /// Whether a queue needs the annex of the in-flight log. Older releases refuse such a queue.
-    pub fn needs_annex(&self) -> bool {
-        self.with(|session| session.is_some_and(|session| session.needs_annex()))
-    }
-
     /// Whether a front end is connected.
     pub fn connected(&self) -> bool {
         self.0.connected()

@@ -170,12 +170,12 @@ impl Link {
                     client.lose(effects);
                 }
                 client.begin(&peer.key);
-client.encrypt(&peer.secrets);
+                client.encrypt(&peer.secrets);
             }
             End::Server(server) => {
-server.begin(&peer.key);
-server.encrypt(&peer.secrets);
-}
+                server.begin(&peer.key);
+                server.encrypt(&peer.secrets);
+            }
         }
         self.incarnation = Some(peer.incarnation);
         self.lost = false;

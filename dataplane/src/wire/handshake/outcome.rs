@@ -41,7 +41,9 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::Version => "this program is too old for its cluster: install the one that the other nodes run",
+            Refusal::Version => {
+                "this program is too old for its cluster: install the one that the other nodes run"
+            }
             Refusal::Purpose => "it does not serve this purpose at this address",
             Refusal::Token => "this node does not know its cluster's token",
             Refusal::Itself => "it is this node itself",
@@ -99,6 +101,9 @@ pub fn reason(error: &HandshakeError) -> Option<Refusal> {
         HandshakeError::WrongPurpose { .. } => Some(Refusal::Purpose),
         HandshakeError::Itself => Some(Refusal::Itself),
         HandshakeError::Malformed(_) => Some(Refusal::Malformed),
-        HandshakeError::WrongNode { .. } | HandshakeError::Refused(_) | HandshakeError::TimedOut | HandshakeError::Io(_) => None,
+        HandshakeError::WrongNode { .. }
+        | HandshakeError::Refused(_)
+        | HandshakeError::TimedOut
+        | HandshakeError::Io(_) => None,
     }
 }

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::cpio::Archive;
+use unibody_jobs::initramfs::Initramfs;
+
 use super::{kernel, tail};
 use crate::{Owned, retry, run, tool};
 
@@ -290,8 +291,7 @@ fn connect(socket: &Path, qemu: &mut Owned) -> Result<UnixStream> {
 
 /// The archive with the guest's root file system.
 fn initramfs_bytes(kernel: &kernel::Kernel, programs: &[(&str, &str)]) -> Result<Vec<u8>> {
-    let mut archive = Archive::default();
-    archive.device("dev/console", 5, 1);
+    let mut archive = Initramfs::default();
     archive.file("init", include_bytes!("init.sh"));
     archive.file("bin/busybox", &fs::read(tool("busybox", "busybox-static")?)?);
     for (list, modules) in [("order", &kernel.modules), ("file-systems", &kernel.file_systems)] {
@@ -313,9 +313,9 @@ fn initramfs_bytes(kernel: &kernel::Kernel, programs: &[(&str, &str)]) -> Result
         archive.file(&format!("usr/bin/{program}"), &fs::read(&path)?);
     }
     for library in libraries {
-        archive.file(library.trim_start_matches('/'), &fs::read(&library)?);
+        archive.file(&library, &fs::read(&library)?);
     }
-    Ok(archive.finish())
+    Ok(archive.pack()?)
 }
 
 /// Paths of the shared libraries and the loader that a program needs.

@@ -9,7 +9,6 @@
 
 pub mod backend;
 pub mod boot_disk;
-mod cpio;
 pub mod debian;
 mod kernel;
 mod linux;

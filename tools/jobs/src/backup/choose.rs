@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
-use chrono::{DateTime, Local, NaiveDateTime};
+use jiff::civil::DateTime;
 use unibody_client::ancestry::{Listed, Site, Tree, Unclear, subject_named};
+use unibody_client::text::local_time;
 
 use super::catalog::Catalog;
 
@@ -36,7 +37,7 @@ impl Choice {
     pub(super) fn parse(text: &str, is_volume: bool) -> Result<Self> {
         let is_time = |time: &str| {
             [10, 13, 16, 19].contains(&time.len())
-                && NaiveDateTime::parse_from_str(&format!("{time}{}", &FIRST[time.len()..]), FORM).is_ok()
+                && DateTime::strptime(FORM, format!("{time}{}", &FIRST[time.len()..])).is_ok()
         };
         let (name, when) = text
             .split_once('@')
@@ -87,14 +88,9 @@ impl Choice {
     }
 
     fn is_at_its_time(&self, backup: &Listed) -> bool {
-        let time = DateTime::from_timestamp(backup.time.cast_signed(), 0).unwrap_or_default();
         match &self.when {
             When::Any | When::Latest => true,
-            When::Time(local) => time
-                .with_timezone(&Local)
-                .format(FORM)
-                .to_string()
-                .starts_with(local),
+            When::Time(local) => local_time(backup.time, FORM).starts_with(local),
             When::Id(id) => backup.id.starts_with(id),
         }
     }

@@ -11,7 +11,6 @@ use unibody_client::Target;
 use unibody_client::definition::spec_of;
 use unibody_client::snapshots::Kind;
 use unibody_client::vms::RestoreStep;
-use unibody_state::{FORMAT_WITH_GUESTS, require_format};
 use unibody_vmm_adapter::VmSpec;
 
 use super::brake::Brake;
@@ -88,7 +87,6 @@ pub(super) fn run(
     caller: &Caller,
 ) -> Result<Vec<String>> {
     let client = target.cluster()?;
-    require_format(client.status()?.format, FORMAT_WITH_GUESTS).map_err(anyhow::Error::msg)?;
     let (detail, writable) = (client.vm(name)?, target.snapshots(Kind::Vm, name)?.volumes);
     let (vm, now) = (detail.summary, spec_of(&detail.definition)?);
     let then = VmSpec::parse_unplaced(&String::from_utf8(index.read(files, DEFINITION)?)?)?;

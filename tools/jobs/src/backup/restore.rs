@@ -175,7 +175,7 @@ fn continue_backups(target: &Target, tree: &Tree<'_>, backup: &Listed, caller: &
     let new = tracking::update(target, &job, |site, _, fresh| {
         Ok((tree.restored(site, backup, fresh), Findings::default()))
     })?;
-    caller.warn_if(new.filter(|new| !new.confirmed).map(|_| {
+    caller.warn_if((!new.confirmed).then(|| {
         format!("{0} may still be in use where the backup was made. If it is gone there, run `unibody backup claim {0}`", job.name)
     }));
     Ok(())

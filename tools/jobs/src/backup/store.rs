@@ -181,7 +181,7 @@ fn draw(
     (all, proven): (&[Listed], Option<&Listed>),
     occasion: Occasion,
     caller: &Caller,
-) -> Result<Option<Ancestry>> {
+) -> Result<Ancestry> {
     let name = &job.name;
     // A backup that is drawn after a handover would pass for newer than that.
     let check_no_standby = || {
@@ -217,13 +217,6 @@ fn draw(
         }
         Ok((own, findings))
     })?;
-    if drawn.is_none() {
-        ensure!(
-            occasion != Occasion::Claim,
-            "a claim needs this version on all nodes: upgrade them first"
-        );
-        check_no_standby()?;
-    }
     let Some((mut claimed, lost)) = claim else {
         return Ok(drawn);
     };
@@ -233,7 +226,7 @@ fn draw(
         ));
     }
     claimed.at.count = 1;
-    Ok(Some(claimed))
+    Ok(claimed)
 }
 
 /// Backs up a VM or volume. With `is_full` nothing is taken over from an earlier backup unread.
@@ -320,7 +313,7 @@ pub(super) fn store(
         vm: job.vm,
         scheduled: occasion == Occasion::Schedule,
         site: site.id.clone(),
-        ancestry,
+        ancestry: Some(ancestry),
         handed_over: occasion == Occasion::Handover,
         taken_over: false,
         lost_bytes: 0,
@@ -366,8 +359,7 @@ pub(super) fn store(
         is_tight: &is_tight,
         needs_all: match occasion {
             Occasion::Handover => Some("a handover takes only a complete backup"),
-            // Their schedules would forget the last complete backup, and raise no alert.
-            _ => (!site.tracks).then_some("nodes of an older version know no incomplete backups"),
+            _ => None,
         },
         target,
         caller,

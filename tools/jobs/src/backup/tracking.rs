@@ -2,11 +2,10 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use unibody_client::Target;
 use unibody_client::ancestry::{Fresh, Site, Subject, id_of};
-use unibody_client::api::Cause;
-use unibody_state::{Ancestry, BackupJob, FORMAT_WITH_ANCESTRY, Findings};
+use unibody_state::{Ancestry, BackupJob, Findings};
 
 use super::catalog::Catalog;
 use super::repository::Repository;
@@ -14,19 +13,15 @@ use super::repository::Repository;
 /// So many other jobs may be faster.
 const ATTEMPTS: usize = 8;
 
-/// This site, with its VM and volume of one name, or with all. A node of an older version tells no subjects.
+/// This site, with its VM and volume of one name, or with all.
 pub fn site(target: &Target, name: Option<&str>) -> Result<Site> {
-    target.backup_site(name).or_else(|error| match target {
-        Target::Alone(_) if Cause::of(&error) == Some(Cause::UnknownRequest) => Ok(Site::default()),
-        Target::Alone(_) => Err(error),
-        Target::Cluster(client) => match client.status() {
-            Ok(status) if status.format < FORMAT_WITH_ANCESTRY => Ok(Site {
-                id: status.site,
-                ..Site::default()
-            }),
-            _ => Err(error),
-        },
-    })
+    let site = target.backup_site(name)?;
+    // Without the ancestries of its VMs, a schedule could delete the backups of others.
+    ensure!(
+        site.tracks,
+        "the cluster is not fully upgraded: finish that first"
+    );
+    Ok(site)
 }
 
 /// The site for a job that only reads a repository, and so also works while no node answers.
@@ -53,25 +48,21 @@ pub(super) fn fresh_branch(first: &Fresh) -> Fresh {
     }
 }
 
-/// Gives a VM or volume the ancestry and the findings that `decide` returns, and repeats that if another job was faster. While some
-/// nodes know no ancestries, it returns `None` and commits nothing.
+/// Gives a VM or volume the ancestry and the findings that `decide` returns, and repeats that if another job was faster.
 pub(super) fn update(
     target: &Target,
     job: &BackupJob,
     mut decide: impl FnMut(&Site, &Subject, &Fresh) -> Result<(Ancestry, Findings)>,
-) -> Result<Option<Ancestry>> {
+) -> Result<Ancestry> {
     let mut attempts = 1..ATTEMPTS;
     loop {
         let site = site(target, Some(&job.name))?;
-        if !site.tracks {
-            return Ok(None);
-        }
         let subject = site.named(&job.name, job.vm);
         let subject = subject.with_context(|| format!("{} was just deleted or renamed", job.name))?;
         let (new, findings) = decide(&site, subject, &fresh(&site))?;
         match target.track_backups(subject.track(&job.location, new.clone(), findings)) {
             Err(_) if attempts.next().is_some() && target.backup_site(Some(&job.name))? != site => {}
-            outcome => return outcome.map(|()| Some(new)),
+            outcome => return outcome.map(|()| new),
         }
     }
 }

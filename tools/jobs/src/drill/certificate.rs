@@ -289,7 +289,7 @@ impl Certificate {
             title: format!("Drill: {what}, {scope}"),
             kind: Some(plan.kind),
             drill: name.into(),
-            date: chrono::Local::now().to_rfc3339_opts(chrono::SecondsFormat::Secs, false),
+            date: jiff::ZonedDateTime::now().strftime("%FT%T%:z").to_string(),
             version: env!("CARGO_PKG_VERSION"),
             disks: disks.collect(),
             load: LoadFacts {

@@ -214,7 +214,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         };
         session.client.command(Some(&session.plan.victim_node), &cached)?;
     }
-    // Nodes of older versions cannot tell.
+    // A cluster without a forecast still gets its drill.
     let real = session.client.drill_forecast(&session.name, &disks).ok();
     let healthy = session.client.status()?;
     session.start_load()?;

@@ -10,7 +10,7 @@ use unibody_client::api::ClusterStatus;
 use unibody_client::drills::caller_of;
 use unibody_client::moves::NewMove;
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{FORMAT_WITH_MIGRATION, PAUSE_LIMITS_MS};
+use unibody_state::PAUSE_LIMITS_MS;
 use unibody_vmm_adapter::guest;
 
 use super::Drill;
@@ -36,10 +36,6 @@ pub(super) fn targets(drill: &Drill, client: &Client, status: &ClusterStatus) ->
             "there is no network {name}: give --network with one of `unibody network list`, or with `none`"
         );
     }
-    ensure!(
-        status.format >= FORMAT_WITH_MIGRATION,
-        "VMs migrate only once all nodes are upgraded"
-    );
     let servers = status
         .nodes
         .iter()

@@ -1,7 +1,7 @@
 //! Runs the job for each kind of [`Work`]. Its result is what the command prints with `--json`.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use data_encoding::BASE64;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unibody_client::Target;
@@ -171,7 +171,7 @@ pub(super) fn preview(
         status,
     }: Preview,
 ) -> Result<Value> {
-    let bytes = BASE64_STANDARD.decode(head)?;
+    let bytes = BASE64.decode(head.as_bytes())?;
     // The task gives the warnings.
     let caller = |force| Caller::default().forcing(force);
     let (from, format, size, force) = match work {

@@ -8,7 +8,6 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use unibody_client::api::{ClusterStatus, NetworkSummary};
 use unibody_client::tasks::Addressing;
 use unibody_client::text::read_file;
-use unibody_state::{FORMAT_WITH_ADDRESSES, require_format};
 use unibody_vmm_adapter::USER_DATA_MAX;
 use unibody_vmm_adapter::spec::{NetworkSpec, StaticIp, VmSpec};
 
@@ -111,9 +110,6 @@ pub fn assign(
 
 /// Refuses static addresses that the cluster would refuse, before any volume is made.
 pub fn check(status: &ClusterStatus, spec: &VmSpec) -> Result<()> {
-    if spec.updates_network() {
-        require_format(status.format, FORMAT_WITH_ADDRESSES).map_err(anyhow::Error::msg)?;
-    }
     for (nic, ip) in spec
         .networks
         .iter()

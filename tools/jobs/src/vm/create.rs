@@ -8,7 +8,7 @@ use unibody_client::layout::{Code, LayoutChange, NewLayout};
 use unibody_client::status::VolumeStatus;
 use unibody_client::text::size;
 use unibody_client::{Serving, Target};
-use unibody_state::{DEFINITION_MAX, FORMAT_WITH_NETWORKS, FORMAT_WITH_VMMS};
+use unibody_state::DEFINITION_MAX;
 use unibody_vmm_adapter::spec::{NAME_BYTES_MAX, Publish, SpecError, VmSpec};
 
 use super::homes::Homes;
@@ -49,7 +49,6 @@ impl CreateVm {
 
     /// Refuses what can be known before the images are there. Returns the definition.
     pub fn check(&self, status: &ClusterStatus) -> Result<String> {
-        check_format(status)?;
         check_cluster(status, &self.spec)?;
         Ok(self.spec.to_toml()?)
     }
@@ -226,7 +225,7 @@ impl<'a> NewVm<'a> {
             caller.check()?;
             let mut spec = spec.clone();
             // Windows may start a hypervisor unasked, which freezes on some processors.
-            if spec.machine.windows && client.status()?.format >= FORMAT_WITH_VMMS {
+            if spec.machine.windows {
                 spec.machine.nested.get_or_insert(false);
             }
             client.define_new_vm(name, spec.to_toml()?)
@@ -284,11 +283,6 @@ fn check_base(image: &VolumeStatus, args: &CreateVm) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Refuses a cluster with nodes that could not read the VM's definition.
-pub fn check_format(status: &ClusterStatus) -> Result<()> {
-    unibody_state::require_format(status.format, FORMAT_WITH_NETWORKS).map_err(anyhow::Error::msg)
 }
 
 /// Refuses a VM that is not valid, or conflicts with what the cluster has.
@@ -359,19 +353,4 @@ pub fn check(definition: &str) -> Result<u32> {
         );
     }
     Ok(needs.format)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn all_nodes_have_to_be_upgraded() {
-        let status = |format| ClusterStatus {
-            format,
-            ..ClusterStatus::default()
-        };
-        assert!(check_format(&status(6)).is_err());
-        check_format(&status(FORMAT_WITH_NETWORKS)).unwrap();
-    }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use unibody_client::api::ClusterStatus;
 use unibody_dataplane::ids::CHUNK;
-use unibody_state::FORMAT_WITH_HOMES;
 use unibody_state::planner::homes::{FLASH, PLACED_MAX};
 use unibody_vmm_adapter::spec::VmSpec;
 
@@ -22,8 +21,10 @@ struct Home {
 
 impl Homes {
     pub(crate) fn of(status: &ClusterStatus) -> Self {
-        let nodes = status.nodes.iter().filter(|_| status.format >= FORMAT_WITH_HOMES);
-        let open = nodes.filter(|node| node.alive && !(node.witness || node.draining || node.maintenance));
+        let open = status
+            .nodes
+            .iter()
+            .filter(|node| node.alive && !(node.witness || node.draining || node.maintenance));
         let mut homes = BTreeMap::from_iter(open.map(|node| {
             let (left, imports) = (node.memory.into(), 0);
             let has_room = status.disks.iter().any(|one| {

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use data_encoding::BASE64;
 use unibody_client::text::read_file;
 
 /// The types of keys, each with the number of fields that follow the type in its encoding.
@@ -24,7 +24,7 @@ const FLAGS: &str = "no- restrict cert-authority verify-required touch-required 
 
 /// The type of an encoded key, if the key is complete.
 fn type_of(encoded: &str) -> Option<&'static str> {
-    let bytes = BASE64_STANDARD.decode(encoded).ok()?;
+    let bytes = BASE64.decode(encoded.as_bytes()).ok()?;
     let (mut rest, mut fields) = (&bytes[..], Vec::new());
     while !rest.is_empty() {
         let (length, after) = rest.split_first_chunk()?;

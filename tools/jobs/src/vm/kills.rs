@@ -32,7 +32,7 @@ impl<'a> Kills<'a> {
         Ok(kills)
     }
 
-    /// `None` if the node does not answer, or runs an earlier version.
+    /// `None` if the node does not answer.
     fn last(&self) -> Option<Value> {
         let request = LocalRequest::Vm {
             name: self.name.to_owned(),

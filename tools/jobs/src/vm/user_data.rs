@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use data_encoding::BASE64;
 use unibody_client::text;
 use unibody_vmm_adapter::{USER_DATA_MAX, check_user_data};
 
@@ -39,7 +39,7 @@ fn decode(mut bytes: Vec<u8>) -> Result<String> {
         .filter(|c| !c.is_ascii_whitespace())
         .collect();
     // No user data is valid base64 as it is: it has a `#`, a `:` or the like.
-    if let Ok(decoded) = BASE64_STANDARD.decode(letters)
+    if let Ok(decoded) = BASE64.decode(&letters)
         && (decoded.starts_with(&GZIP) || str::from_utf8(&decoded).is_ok())
     {
         bytes = decoded;
@@ -116,8 +116,8 @@ mod tests {
         for form in [
             SCRIPT.into(),
             format!("\u{feff}\r\n{}", SCRIPT.replace('\n', "\r\n")).into_bytes(),
-            (BASE64_STANDARD.encode(SCRIPT) + "\n").into_bytes(),
-            BASE64_STANDARD.encode(&packed).into_bytes(),
+            (BASE64.encode(SCRIPT.as_bytes()) + "\n").into_bytes(),
+            BASE64.encode(&packed).into_bytes(),
             packed,
         ] {
             assert_eq!(decode(form).unwrap(), SCRIPT);

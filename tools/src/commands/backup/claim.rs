@@ -39,7 +39,7 @@ pub(super) fn run(
             !is_standby
                 && (has_rival
                     || !known.ancestry.confirmed
-                    || site.home.as_ref() != Some(&known.ancestry.home))
+                    || site.maker.as_ref() != Some(&known.ancestry.maker))
         })
     };
     let chosen = Vec::from_iter(

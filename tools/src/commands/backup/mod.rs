@@ -43,7 +43,7 @@ pub(crate) struct BackupArgs {
     #[command(flatten)]
     repository: RepositoryArgs,
     /// Treat the name as a volume, even if there is a VM with this name.
-    #[arg(long = "is-volume", alias = "volume", global = true)]
+    #[arg(long = "is-volume", global = true)]
     volume: bool,
     #[command(subcommand)]
     command: BackupCommand,
@@ -53,7 +53,6 @@ pub(crate) struct BackupArgs {
 enum BackupCommand {
     /// Back up a volume, or a VM with all its disks at one instant. The first run creates the repository. Exits with 1 if blocks
     /// could not be read, so that the backup is incomplete.
-    #[command(alias = "run")]
     Create {
         /// The VM or volume.
         name: String,
@@ -104,7 +103,6 @@ enum BackupCommand {
     /// Back up regularly, and keep a given number of backups of each kind. Without flags, show schedules and their last runs.
     Schedule(schedule::ScheduleArgs),
     /// Delete a backup from its repository, and free its space.
-    #[command(alias = "forget")]
     Delete {
         /// NAME@WHEN, as for restore. It must name only one.
         backup: String,
@@ -145,8 +143,6 @@ pub(super) struct RepositoryArgs {
     /// the node knows].
     #[arg(
         long = "repository",
-        alias = "to",
-        alias = "from",
         global = true,
         help_heading = "Repository",
         value_name = "REPOSITORY"
@@ -158,7 +154,6 @@ pub(super) struct RepositoryArgs {
     /// For SFTP: a private key without a passphrase [default: the node's copy, the agent, or one in ~/.ssh].
     #[arg(
         long = "sftp-key",
-        alias = "ssh-key",
         global = true,
         help_heading = "Repository",
         value_name = "FILE"
@@ -174,13 +169,13 @@ struct RestoreArgs {
     /// NAME for its newest backup, NAME@2026-12-01 for the last of that day, NAME@2026-12-01T14:30, or NAME@ID.
     backup: String,
     /// The name of the new VM or volume [default: the one it had].
-    #[arg(long = "name", alias = "as", value_name = "NAME")]
+    #[arg(long = "name", value_name = "NAME")]
     name: Option<String>,
     /// Restore only this volume of a VM.
     #[arg(long, value_name = "VOLUME")]
     only: Option<String>,
     /// Number of copies of all data, 1 to 3 [default: as many as it had].
-    #[arg(long = "copies", alias = "mirror", value_name = "N")]
+    #[arg(long = "copies", value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,

@@ -12,7 +12,7 @@ use unibody_jobs::Caller;
 use unibody_jobs::image::Format;
 use unibody_jobs::task::Files;
 use unibody_jobs::vm::create::{CreateVm, check_format, names_image, volume_name};
-use unibody_state::{DEFAULT_NETWORK, FORMAT_WITH_FILTERS, FORMAT_WITH_GUESTS};
+use unibody_state::DEFAULT_NETWORK;
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Bus, CDROMS_MAX, Machine, Memory, NetworkSpec, NicModel, VmSpec, VolumeSpec,
 };
@@ -48,10 +48,10 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "IMAGE", help_heading = "Storage")]
     iso: Vec<String>,
     /// Size of its disk, for example 20G. Without --image the disk is empty [default: the size of the image, or 64G for Windows].
-    #[arg(long = "disk-size", alias = "disk", value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["image", "windows"], help_heading = "Storage")]
+    #[arg(long = "disk-size", value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["image", "windows"], help_heading = "Storage")]
     disk: Option<u64>,
     /// Copies of its volumes, 1 to 3 [default: those of its image, or see `cluster show`].
-    #[arg(long, alias = "mirror", value_name = "N", help_heading = "Storage")]
+    #[arg(long, value_name = "N", help_heading = "Storage")]
     copies: Option<u32>,
     #[command(flatten, next_help_heading = "Storage")]
     layout: LayoutArgs,
@@ -76,7 +76,7 @@ pub(crate) struct CreateArgs {
 impl CreateArgs {
     /// The VM's specification. Its defaults are those that all nodes of a cluster with this format know.
     fn spec(&self, status: &ClusterStatus, caller: &Caller) -> Result<VmSpec> {
-        let (format, settings) = (status.format, &self.settings);
+        let settings = &self.settings;
         let vmm_without = |feature| settings.vmm.as_ref().filter(|vmm| vmm.is_known_to_lack(feature));
         for (flag, feature, is_given) in [
             ("--iso", Feature::Cdrom, !self.iso.is_empty()),
@@ -93,7 +93,7 @@ impl CreateArgs {
         if self.iso.len() > CDROMS_MAX {
             bail!("--iso can be given {CDROMS_MAX} times at most");
         }
-        let has_defaults = format >= FORMAT_WITH_GUESTS && vmm_without(Feature::Agent).is_none();
+        let has_defaults = vmm_without(Feature::Agent).is_none();
         let is_windows = has_defaults && self.windows;
         // Windows 11 refuses to install with fewer than 2 CPUs or less than 4 GiB of memory.
         let is_windows_11 = is_windows && self.uefi;
@@ -126,7 +126,7 @@ impl CreateArgs {
             vmm: (!self.iso.is_empty()).then(|| VmmKind::with(Feature::Cdrom).name()),
             display: true,
             // Windows has no driver for free page reporting.
-            free_page_reporting: !self.windows && format >= FORMAT_WITH_FILTERS,
+            free_page_reporting: !self.windows,
             cdroms: (1..=self.iso.len())
                 .map(|number| volume_name(&self.name, &format!(".iso{number}")))
                 .collect(),
@@ -175,7 +175,6 @@ pub(crate) fn create(mut client: Client, node: &NodeArgs, args: &CreateArgs, out
     }
     // Before anybody is asked for a password.
     let status = client.status()?;
-    check_format(&status)?;
     let caller = out.caller().forcing(args.force);
     let job = CreateVm {
         spec: args.spec(&status, &caller)?,
@@ -269,18 +268,14 @@ mod tests {
             args: CreateArgs,
         }
         let words = ["create"].into_iter().chain(line.split(' '));
-        <Command as clap::Parser>::try_parse_from(words)?.args.spec(
-            &ClusterStatus {
-                format: FORMAT_WITH_GUESTS,
-                ..Default::default()
-            },
-            &Caller::default(),
-        )
+        <Command as clap::Parser>::try_parse_from(words)?
+            .args
+            .spec(&ClusterStatus::default(), &Caller::default())
     }
 
     #[test]
     fn an_installer_gets_cdroms_a_display_and_no_seed() {
-        let spec = spec("win1 --iso server2022.iso --iso virtio-win.iso --disk 60G --uefi").unwrap();
+        let spec = spec("win1 --iso server2022.iso --iso virtio-win.iso --disk-size 60G --uefi").unwrap();
         let volumes: Vec<_> = spec.volume_names().collect();
         assert_eq!(volumes, ["win1", "win1.iso1", "win1.iso2", "win1.uefi"]);
         assert!(spec.display && spec.ha && spec.cloud_init.is_none());
@@ -311,7 +306,10 @@ mod tests {
     #[test]
     fn the_default_network_is_used_unless_another_connection_is_named() {
         let links = |flags: &str| {
-            let nics = spec(&format!("a --disk 1G{flags}")).ok()?.networks.into_iter();
+            let nics = spec(&format!("a --disk-size 1G{flags}"))
+                .ok()?
+                .networks
+                .into_iter();
             Some(
                 nics.map(|nic| nic.network.unwrap_or(nic.tap))
                     .collect::<Vec<_>>()
@@ -343,7 +341,7 @@ mod tests {
             "--user-data /dev/zero",
             "--password /dev/zero",
         ] {
-            let checked = spec(&format!("a --disk 1G {flags}")).and_then(|spec| check(&spec.to_toml()?));
+            let checked = spec(&format!("a --disk-size 1G {flags}")).and_then(|spec| check(&spec.to_toml()?));
             let error = format!("{:#}", checked.unwrap_err());
             assert!(
                 error.contains(flags.split(' ').next().unwrap()) && !error.contains("line"),
@@ -354,7 +352,7 @@ mod tests {
 
     #[test]
     fn flags_that_need_qemu_are_refused_for_cloud_hypervisor() {
-        let line = "a --disk 1G --vmm cloud-hypervisor";
+        let line = "a --disk-size 1G --vmm cloud-hypervisor";
         spec(line).unwrap();
         for flag in ["--iso a.iso", "--accelerator tcg"] {
             assert!(spec(&format!("{line} {flag}")).is_err(), "{flag}");

@@ -21,15 +21,15 @@ pub(super) struct ImportArgs {
     /// An .ova file or its URL. On a node also an .ovf, a .vmx, or a .conf of Proxmox, with the disks beside it.
     file: String,
     /// Its name [default: the one it had].
-    #[arg(long, alias = "as", value_parser = flags::name)]
+    #[arg(long, value_parser = flags::name)]
     name: Option<String>,
     /// Connect what was in the network OLD to NEW, or to none. Without OLD= this applies to all. Several can be given. Each
     /// of its networks needs one.
-    #[arg(long = "map-network", alias = "network", value_name = "OLD=NEW")]
+    #[arg(long = "map-network", value_name = "OLD=NEW")]
     network: Vec<String>,
     /// The file or block device of a disk that is not beside the description, as in scsi0=/mnt/vm-100-disk-0.qcow2. With none it is
     /// left out. Several can be given.
-    #[arg(long = "map-disk", alias = "disk", value_name = "KEY=PATH", value_parser = disk)]
+    #[arg(long = "map-disk", value_name = "KEY=PATH", value_parser = disk)]
     disk: Vec<(String, String)>,
     /// Let the cluster choose its MACs. Only admins can keep them.
     #[arg(long)]
@@ -38,7 +38,7 @@ pub(super) struct ImportArgs {
     #[arg(long)]
     force: bool,
     /// Copies of its volumes, 1 to 3 [default: see `cluster show`].
-    #[arg(long = "copies", alias = "mirror", value_name = "N")]
+    #[arg(long = "copies", value_name = "N")]
     mirror: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,

@@ -103,7 +103,6 @@ enum VmCommand {
         addresses: settings::AddressArgs,
     },
     /// Live-migrate a VM to another node, with a short pause. If the migration fails, the VM keeps running on the source.
-    #[command(alias = "move")]
     Migrate(moves::MoveArgs),
     /// Limit the CPU and network of a VM, or the IOPS and bandwidth of each volume that it has now.
     Limit(super::limit::VmLimitArgs),
@@ -223,7 +222,7 @@ enum VmCommand {
         #[arg(long)]
         queues: Option<u16>,
         /// Refuse writes of the guest.
-        #[arg(long = "read-only", alias = "readonly")]
+        #[arg(long = "read-only")]
         readonly: bool,
     },
     /// Remove a disk or a CD-ROM from a running VM. In a cluster also from its definition.
@@ -241,7 +240,7 @@ enum VmCommand {
         /// Its name.
         name: String,
         /// One of `vm vmms`.
-        #[arg(long = "vmm", alias = "to", value_name = "VMM")]
+        #[arg(long = "vmm", value_name = "VMM")]
         to: VmmName,
         #[command(flatten)]
         guest: GuestTimeout,

@@ -11,7 +11,7 @@ use unibody_client::{Client, Serving, Target};
 use unibody_jobs::Caller;
 use unibody_jobs::vm::create::{check, volume_name};
 use unibody_jobs::worker::VARIABLES_BYTES;
-use unibody_state::{FORMAT_WITH_ADDRESSES, FORMAT_WITH_GUESTS, FORMAT_WITH_SAFE_DEFAULTS, FORMAT_WITH_VMMS};
+use unibody_state::FORMAT_WITH_SAFE_DEFAULTS;
 use unibody_vmm_adapter::spec::{NetworkSpec, SetupStep};
 use unibody_vmm_adapter::{CloudInit, VmSpec};
 
@@ -26,13 +26,13 @@ pub(super) struct SetArgs {
     /// Its name.
     name: String,
     /// Enlarge its first disk to this size, for example 40G.
-    #[arg(long = "disk-size", alias = "disk", value_name = "SIZE", value_parser = parse_size, help_heading = "Storage")]
+    #[arg(long = "disk-size", value_name = "SIZE", value_parser = parse_size, help_heading = "Storage")]
     disk: Option<u64>,
     /// Put one of `unibody image list` into its CD-ROM drive. Several can be given.
     #[arg(long, value_name = "IMAGE", help_heading = "Storage")]
     iso: Vec<String>,
     /// Copies of its volumes, 1 to 3.
-    #[arg(long, alias = "mirror", value_name = "N", help_heading = "Storage")]
+    #[arg(long, value_name = "N", help_heading = "Storage")]
     copies: Option<u32>,
     #[command(flatten, next_help_heading = "Storage")]
     layout: LayoutArgs,
@@ -69,8 +69,8 @@ impl SetArgs {
         }
         if let Some(windows) = self.windows.filter(|windows| *windows != old.machine.windows) {
             new.machine.windows = windows;
-            new.generation_id |= windows && status.format >= FORMAT_WITH_GUESTS;
-            if windows && status.format >= FORMAT_WITH_VMMS {
+            new.generation_id |= windows;
+            if windows {
                 new.machine.nested.get_or_insert(false);
             }
         }
@@ -97,8 +97,7 @@ impl SetArgs {
             if had.is_some_and(|had| is_ignored || first_boot(had) != first_boot(cloud_init)) {
                 cloud_init.instance = CloudInit::new_instance();
             }
-            cloud_init.update_network |= (is_ignored || had.is_none() || old.has_static_network())
-                && status.format >= FORMAT_WITH_ADDRESSES;
+            cloud_init.update_network |= is_ignored || had.is_none() || old.has_static_network();
         }
         Ok(new)
     }

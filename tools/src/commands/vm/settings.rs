@@ -57,8 +57,6 @@ pub(super) struct Settings {
     /// Start it on another node when its node is lost. Without that, its network is never cut off.
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     ha: Option<bool>,
-    #[arg(long, hide = true, conflicts_with = "ha")]
-    no_ha: bool,
     /// Virtual CPUs.
     #[arg(long, value_parser = flags::vm_cpus(), help_heading = HARDWARE)]
     pub(super) cpus: Option<u32>,
@@ -125,8 +123,6 @@ pub(super) struct Settings {
     /// Whether it gets settings for cloud-init. Turn it off for an image with its own users.
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true, help_heading = LOGIN)]
     cloud_init: Option<bool>,
-    #[arg(long, hide = true, conflicts_with = "cloud_init")]
-    no_cloud_init: bool,
 }
 
 fn words(words: &[String]) -> Vec<String> {
@@ -193,7 +189,7 @@ impl Settings {
 
     /// Whether cloud-init is turned on or off explicitly.
     pub(super) fn cloud_init(&self) -> Option<bool> {
-        self.cloud_init.or(self.no_cloud_init.then_some(false))
+        self.cloud_init
     }
 
     /// Whether static addresses or a network configuration are given.
@@ -216,7 +212,7 @@ impl Settings {
         spec.notes = self.notes.clone().unwrap_or(std::mem::take(&mut spec.notes));
         spec.tags = self.tags.as_deref().map_or(std::mem::take(&mut spec.tags), words);
         spec.protected = self.protect.unwrap_or(spec.protected);
-        spec.ha = self.ha.unwrap_or(spec.ha && !self.no_ha);
+        spec.ha = self.ha.unwrap_or(spec.ha);
         self.set_hardware(spec)?;
         self.set_login(spec, caller)?;
         self.set_network(spec, networks)

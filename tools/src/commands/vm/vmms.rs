@@ -13,7 +13,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// The VMMs of one machine as text. A node of an earlier version reports neither features nor gaps.
+/// The VMMs of one machine as text.
 fn text(found: &Value) -> String {
     let mut lines = Vec::new();
     for vmm in list(found) {
@@ -27,13 +27,11 @@ fn text(found: &Value) -> String {
             ["vmm", "version", "binary", "accel", "accel_reason"].map(text);
         lines.push(format!("{name}: {version} ({binary}); {accel}: {reason}"));
         lines.extend(vmm["outdated"].as_str().map(|why| format!("    {why}")));
-        if vmm["features"].is_array() {
-            let features = Some(words("features").join(", ")).filter(|all| !all.is_empty());
-            lines.push(format!("    features: {}", features.as_deref().unwrap_or("none")));
-            match &words("gaps")[..] {
-                [] => lines.push("    fully confined".into()),
-                gaps => lines.extend(gaps.iter().map(|gap| format!("    not fully confined: {gap}"))),
-            }
+        let features = Some(words("features").join(", ")).filter(|all| !all.is_empty());
+        lines.push(format!("    features: {}", features.as_deref().unwrap_or("none")));
+        match &words("gaps")[..] {
+            [] => lines.push("    fully confined".into()),
+            gaps => lines.extend(gaps.iter().map(|gap| format!("    not fully confined: {gap}"))),
         }
     }
     lines.join("\n")

@@ -39,9 +39,10 @@ fn rename(w: &mut World, vm: &mut String) {
 /// Backs up a VM or a volume while its guest runs. Returns the backup's identity and model.
 fn back_up(w: &mut World, name: &str, volume: &str) -> Outcome<(String, Model)> {
     let begun = next_tag();
-    let answer = w
-        .site
-        .ask(&format!("backup run {name} --to {}", w.site.path("backups")))?;
+    let answer = w.site.ask(&format!(
+        "backup create {name} --repository {}",
+        w.site.path("backups")
+    ))?;
     Ok((
         text(&answer["backup"]["id"]),
         w.volume(volume).guest.model().since(begun),
@@ -52,7 +53,7 @@ fn back_up(w: &mut World, name: &str, volume: &str) -> Outcome<(String, Model)> 
 fn restore_over(w: &mut World, (vm, volume): (&str, &str), (id, model): (String, Model)) -> Outcome {
     w.stop_guest(volume);
     let outcome = w.site.ask(&format!(
-        "backup restore {vm}@{id} --replace --from {}",
+        "backup restore {vm}@{id} --replace --repository {}",
         w.site.path("backups")
     ));
     w.look();
@@ -148,7 +149,7 @@ fn save_the_rest(w: &mut World, subject: &str, name: &str) -> Outcome {
     let repository = w.site.path("backups");
     let stored = w
         .site
-        .ask_with(&format!("backup run {subject} --to {repository}"), 1)?;
+        .ask_with(&format!("backup create {subject} --repository {repository}"), 1)?;
     assert_eq!(
         stored["lost"],
         serde_json::json!([{ "volume": name, "offset": at, "bytes": BLOCK }])
@@ -158,7 +159,7 @@ fn save_the_rest(w: &mut World, subject: &str, name: &str) -> Outcome {
     });
     let copy = w.site.name("v");
     let line = format!(
-        "backup restore {subject} --from {repository} --only {name} --as {copy} {}",
+        "backup restore {subject} --repository {repository} --only {name} --name {copy} {}",
         w.socket_flag(&copy)
     );
     w.site.ask(&line).unwrap_err();
@@ -187,8 +188,8 @@ pub(super) fn second_site(w: &mut World) -> Outcome {
     };
     with_vm(w, &volume, |w, vm| {
         let (backup, followed) = (back_up(w, vm, &volume)?, vm.clone());
-        second.require(&format!("backup connect --to {}", w.site.path("backups")));
-        second.require(&format!("standby follow {vm} --mirror 1"));
+        second.require(&format!("backup connect --repository {}", w.site.path("backups")));
+        second.require(&format!("standby follow {vm} --copies 1"));
         check(backup);
         change(w, &volume, Op::Discard);
         let (at, block) = fresh_block(w, &volume)?;

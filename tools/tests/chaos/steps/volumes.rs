@@ -76,7 +76,7 @@ fn class(w: &mut World, domains: usize) -> &'static str {
 
 pub(super) fn mirrored(w: &mut World) -> String {
     let copies = w.pick(&[2, 2, 3]).min(w.site.shape.domains());
-    format!("--code off --mirror {copies} --class any")
+    format!("--code off --copies {copies} --class any")
 }
 
 /// Flags for a code, if any is possible.
@@ -188,7 +188,7 @@ pub(super) fn clone(w: &mut World) -> Outcome {
 
 pub(super) fn take_snapshot(w: &mut World) -> Outcome {
     let (volume, name) = (any_volume(w)?, w.site.name("s"));
-    let (_, size, model) = copy(w, &volume, &format!("snapshot take {volume} {name}"))?;
+    let (_, size, model) = copy(w, &volume, &format!("snapshot create {volume} {name}"))?;
     w.volume(&volume).snapshots.push(Saved { name, size, model });
     Ok(())
 }
@@ -253,9 +253,9 @@ pub(super) fn set_class(w: &mut World) -> Outcome {
 pub(super) fn one_copy(w: &mut World) -> Outcome {
     create_with(w, mirrored)?;
     let name = w.names().pop().unwrap();
-    let outcome = w.site.ask(&format!("volume set {name} --mirror 1"));
+    let outcome = w.site.ask(&format!("volume set {name} --copies 1"));
     linger(w);
-    let line = format!("volume set {name} --mirror 2");
+    let line = format!("volume set {name} --copies 2");
     w.until_with_room(&line, |w| {
         !w.names().contains(&name) || w.site.attempt(&line, &["% full", "not enough space"])
     });
@@ -279,7 +279,7 @@ pub(super) fn back_up(w: &mut World) -> Outcome {
     let (answer, size, model) = copy(
         w,
         &volume,
-        &format!("backup run {volume} --to {}", w.site.path("backups")),
+        &format!("backup create {volume} --repository {}", w.site.path("backups")),
     )?;
     let name = format!("{volume}@{}", text(&answer["backup"]["id"]));
     w.backups.push(Saved { name, size, model });
@@ -292,12 +292,12 @@ pub(super) fn restore_backup(w: &mut World) -> Outcome {
     }
     let (backup, name, layout) = (w.backups.pop().unwrap(), w.site.name("v"), any_layout(w));
     let flags = format!(
-        "--from {} {layout} {}",
+        "--repository {} {layout} {}",
         w.site.path("backups"),
         w.socket_flag(&name)
     );
     w.site
-        .ask(&format!("backup restore {} --as {name} {flags}", backup.name))?;
+        .ask(&format!("backup restore {} --name {name} {flags}", backup.name))?;
     w.adopt(&name, backup.size, backup.model);
     Ok(())
 }
@@ -382,7 +382,7 @@ pub(super) fn fill_disks(w: &mut World) -> Outcome {
     w.volume(&name).size = 2 * MIB;
     w.was_full = true;
     // A coded volume alone would take minutes.
-    let ballast = create_empty(w, size, "--mirror 2 --class any")?;
+    let ballast = create_empty(w, size, "--copies 2 --class any")?;
     let mut at = 0;
     while !w.is_fuller_than(70) && w.try_io(&ballast, Op::Write, at..at + size / 32, TIMEOUT).is_ok() {
         at += size / 32;

@@ -42,7 +42,7 @@ fn backups_save_the_rest_and_a_restore_mends_the_vm() {
 
     // The backup is the first to read the block, and does so through a temporary clone.
     let output = first
-        .command(1, &words("backup run web --json"))
+        .command(1, &words("backup create web --json"))
         .output()
         .unwrap();
     let stored: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -64,17 +64,17 @@ fn backups_save_the_rest_and_a_restore_mends_the_vm() {
     let (older, newer) = (run_schedule(&first, "web"), run_schedule(&first, "web"));
     let kept = ids(&first, "web");
     assert!(kept.contains(&complete) && !kept.contains(&older) && kept.contains(&newer));
-    for how in ["--as copy", "--replace"] {
+    for how in ["--name copy", "--replace"] {
         first.refuses(1, &words(&format!("backup restore web {how}")), "is incomplete");
     }
-    let salvaged = first.json(1, &words("backup restore web --only a --as saved --salvage"));
+    let salvaged = first.json(1, &words("backup restore web --only a --name saved --salvage"));
     assert_eq!(
         salvaged["lost"],
         json!([{ "volume": "saved", "offset": LOST.start, "bytes": LOST.len() }])
     );
     had[LOST].fill(0);
     assert!(content(&first, "saved") == had);
-    first.run(1, &words("backup restore web --only b --as whole"));
+    first.run(1, &words("backup restore web --only b --name whole"));
 
     second.refuses(1, &words("standby sync web"), "stays at the last complete one");
     assert_eq!(second.status(1)["standbys"][0]["backup"], complete);
@@ -102,17 +102,17 @@ fn a_block_that_was_written_again_is_in_the_next_backup_and_a_handover_needs_all
     fill(&first, "a", "2");
     lose_block(&first);
     first.refuses(1, &words("standby hand-over web"), "only a complete backup");
-    first.run(1, &words("standby remove web"));
-    first.refuses(1, &words("backup run web"), "is incomplete");
+    first.run(1, &words("standby delete web"));
+    first.refuses(1, &words("backup create web"), "is incomplete");
     bench(
         &first.attach(1, "a"),
         "--fill --seed 2 --bs 64K --offset 1M --size 64K",
     );
-    assert!(first.json(1, &words("backup run web"))["lost"].is_null());
+    assert!(first.json(1, &words("backup create web"))["lost"].is_null());
     assert_eq!(damage(&first.status(1)), ["a"]);
     first.run(1, &words("volume salvage a --acknowledge"));
     await_alert(&first, ALERT, false);
-    first.run(1, &words("backup restore web --only a --as copy"));
+    first.run(1, &words("backup restore web --only a --name copy"));
     verify(&first, "copy", "2");
 }
 
@@ -143,9 +143,9 @@ fn a_damaged_standby_is_not_ready_until_it_has_mended_itself() {
 fn a_schedule_finds_damage_in_the_repository() {
     let cluster = Cluster::start(1, "256M");
     cluster.share_repository(&cluster);
-    cluster.run(1, &words("volume create a --size 4M --mirror 1"));
+    cluster.run(1, &words("volume create a --size 4M --copies 1"));
     fill(&cluster, "a", "1");
-    cluster.run(1, &words("backup run a"));
+    cluster.run(1, &words("backup create a"));
     cluster.shell("pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack; dd if=/dev/zero of=$pack bs=1 count=64 seek=$(($(wc -c <$pack) / 2)) conv=notrunc");
     cluster.run(1, &words("backup schedule a --every 1m"));
     let run_after = |before: &Value| {
@@ -167,6 +167,6 @@ fn a_schedule_finds_damage_in_the_repository() {
     assert!(second.to_string().contains("older ones are damaged"), "{second}");
     assert!(is_repeated(&first) && !is_repeated(&second));
     fill(&cluster, "a", "1");
-    cluster.run(1, &words("backup run a"));
+    cluster.run(1, &words("backup create a"));
     cluster.run(1, &words("backup verify"));
 }

@@ -40,7 +40,7 @@ fn a_renamed_vm_keeps_its_backups_and_its_standby() {
     first.run(1, &words("vm rename web shop"));
     first.run(
         1,
-        &words("vm create next --disk 4M --mirror 1 --memory 64M --network none --no-start"),
+        &words("vm create next --disk-size 4M --copies 1 --memory 64M --network none --no-start"),
     );
     first.run(1, &words("vm rename next web"));
     first.refuses(1, &words("backup restore web --replace"), "of another VM");
@@ -68,7 +68,7 @@ fn a_renamed_vm_keeps_its_backups_and_its_standby() {
     // The VM that was handed over is not half deleted, and a forced start closes its handover.
     first.run(1, &words("standby hand-over shop"));
     first.refuses(1, &words("vm delete shop --volumes --snapshots"), "is a standby");
-    let token = first.json(1, &words("token add otto --role operator"))["token"].clone();
+    let token = first.json(1, &words("token create otto --role operator"))["token"].clone();
     let mut operator = unibody_harness::program();
     operator.args(["vm", "delete", "shop", "--api", &first.address(1)]);
     let refusal = operator
@@ -81,7 +81,7 @@ fn a_renamed_vm_keeps_its_backups_and_its_standby() {
     first.run(1, &words("standby fail-over shop --force"));
     stop(&first, "shop");
     let marker = format!("shop@{}", ids(&first, "shop").pop().unwrap().as_str().unwrap());
-    first.refuses(1, &["backup", "forget", &marker], "second copy");
+    first.refuses(1, &["backup", "delete", &marker], "second copy");
     second.refuses(
         1,
         &words("standby fail-over shop"),
@@ -112,7 +112,7 @@ fn both_sites_notice_a_second_copy_and_no_command_takes_its_data() {
     await_alert(&first, ALERT, true);
     first.refuses(1, &words("standby hand-over web"), "another site has run web");
     assert_eq!(third.json(1, &words("standby sync web"))["backup"]["id"], real);
-    third.refuses(1, &words("backup restore web --as copy"), "at several places");
+    third.refuses(1, &words("backup restore web --name copy"), "at several places");
 
     fill(&second, "a", "4");
     second.refuses(1, &words("standby follow web --replace"), "backup claim web");
@@ -123,7 +123,7 @@ fn both_sites_notice_a_second_copy_and_no_command_takes_its_data() {
         real
     );
     verify(&second, "a", "2");
-    second.run(1, &words("backup run web"));
+    second.run(1, &words("backup create web"));
     await_alert(&second, ALERT, true);
     first.run(1, &words("standby follow web --replace"));
     [&first, &second]

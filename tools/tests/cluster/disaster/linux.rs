@@ -33,7 +33,7 @@ fn a_linux_guest_keeps_its_files_through_every_disaster() {
                 "disk",
                 "add",
                 &first.disk(node),
-                "--format",
+                "--format-first",
                 "--encrypt",
                 "--size=1G",
             ],
@@ -78,8 +78,8 @@ fn a_linux_guest_keeps_its_files_through_every_disaster() {
         each(&status["volumes"])
             .any(|one| one["name"] == "web" && one["coded"]["coded"].as_u64() >= Some(8 << 20))
     });
-    first.run(1, &words("backup run web"));
-    second.run(1, &words("standby follow web --mirror 1"));
+    first.run(1, &words("backup create web"));
+    second.run(1, &words("standby follow web --copies 1"));
 
     first.run(1, &words("cluster shutdown --power-off"));
     assert!(ALL.iter().all(|&node| first.wait_end(node).success()));

@@ -40,6 +40,9 @@ fn passed_checks(drill: &str) -> Vec<Value> {
         .collect()
 }
 
+mod slow {
+    use super::*;
+
 #[test]
 fn the_rescue_drill_passes() {
     assert_eq!(passed_checks("rescue"), ["volumes", "clone", "VMs"]);
@@ -50,4 +53,5 @@ fn the_site_drill_passes() {
     if can_run(VmmKind::Qemu) {
         assert_eq!(passed_checks("site"), ["test", "failover", "failback"]);
     }
+}
 }

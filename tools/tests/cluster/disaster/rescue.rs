@@ -47,12 +47,12 @@ fn the_data_disks_bring_everything_back() {
     wait_coded(&cluster, "coded", 16);
     cluster.run(1, &words("volume create plain --size 4M"));
     fill(&cluster, "plain", "2");
-    cluster.run(1, &words("snapshot take plain before"));
+    cluster.run(1, &words("snapshot create plain before"));
     fill(&cluster, "plain", "3");
     cluster.run(1, &words("volume clone plain clone"));
     fill(&cluster, "plain", "4");
     // The directories are lost right after the answer.
-    cluster.run(2, &words("user add ada --role viewer"));
+    cluster.run(2, &words("user create ada --role viewer"));
     cluster.lose(&ALL);
 
     kill_after(&cluster, 1, &["--key", &key, "--yes"], "--without n2,n3");
@@ -99,8 +99,8 @@ fn the_data_disks_bring_everything_back() {
 #[test]
 fn a_survivor_goes_on_alone_and_the_old_majority_changes_nothing() {
     let mut cluster = Plan::with(&[]).start(3, 3);
-    cluster.run(1, &words("volume create whole --size 8M --mirror 3"));
-    cluster.run(1, &words("volume create spread --size 512M --mirror 1"));
+    cluster.run(1, &words("volume create whole --size 8M --copies 3"));
+    cluster.run(1, &words("volume create spread --size 512M --copies 1"));
     stamps(&cluster.attach(2, "whole"), "--fill", "1", "8M");
     assert!(
         String::from_utf8_lossy(&cluster.rescue_command(1, &["--yes"]).output().unwrap().stdout)

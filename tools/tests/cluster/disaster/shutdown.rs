@@ -12,7 +12,7 @@ fn a_cluster_powers_off_and_comes_back_without_a_rebuild() {
     }
     let mut cluster = Cluster::start_with(3, "256M", &["--out-after=10"]);
     start_guest(&cluster, 3, "web");
-    cluster.run(1, &words("volume create v --size 4M --mirror 3"));
+    cluster.run(1, &words("volume create v --size 4M --copies 3"));
     fill(&cluster, "v", "1");
     cluster.wait_whole(1);
     cluster.refuses(1, &words("cluster shutdown --within 1s"), "10");

@@ -22,7 +22,7 @@ pub(super) fn sites() -> Option<[Cluster; 2]> {
         guest::BUILT_IN
     );
     for name in ["web", "a", "b"] {
-        first.run(1, &["volume", "create", name, "--size=32M", "--mirror=1"]);
+        first.run(1, &["volume", "create", name, "--size=32M", "--copies=1"]);
         text += &format!("[[volumes]]\nname = '{name}'\n");
     }
     fs::write(first.str("web.toml"), text).unwrap();
@@ -41,7 +41,7 @@ pub(super) fn sites() -> Option<[Cluster; 2]> {
 pub(super) fn back_up(site: &Cluster, seed: &str) -> Value {
     fill(site, "a", seed);
     fill(site, "b", seed);
-    site.json(1, &words("backup run web"))["backup"]["id"].clone()
+    site.json(1, &words("backup create web"))["backup"]["id"].clone()
 }
 
 pub(super) fn stop(site: &Cluster, vm: &str) {
@@ -58,75 +58,6 @@ pub(super) fn stop(site: &Cluster, vm: &str) {
 /// Applies the newest backup. Returns the MiB that were fetched, read and written for it, also by an automatic round.
 fn sync(site: &Cluster) -> [u64; 3] {
     site.sync_standby("web").map(|bytes| bytes / MIB)
-}
-
-#[test]
-fn a_standby_follows_takes_over_and_hands_back() {
-    let Some([first, second]) = sites() else { return };
-    first.run(1, &words("volume resize b --size 48M"));
-    bench(
-        &first.attach(1, "b"),
-        "--fill --seed 2 --bs 64K --offset 40M --size 2M",
-    );
-    let mut client = Client::connect(first.attach(1, "a").as_ref(), 1, 4096).unwrap();
-    client.discard(MIB, MIB, 0);
-    client.finish(1).unwrap();
-    drop(client);
-    first.run(1, &words("backup run web"));
-    assert_eq!(sync(&second), [2, 0, 2]);
-    second.run(1, &words("standby test web"));
-    stop(&second, "web-test");
-    for disk in ["a", "b"] {
-        let [one, other] = [&first, &second].map(|site| site.str(&format!("{disk}.raw")));
-        first.run(1, &["volume", "export", disk, &one]);
-        second.run(1, &["volume", "export", &format!("web-test.{disk}"), &other]);
-        stdout(Command::new("cmp").args([one, other]));
-    }
-    fill(&second, "web-test.a", "9");
-
-    let backup = back_up(&first, "3");
-    second.wait(1, "it follows by itself", |status| {
-        status["standbys"][0]["backup"] == backup
-    });
-    second.refuses(1, &words("standby fail-over web"), "standby hand-over web");
-    second.refuses(1, &words("volume delete a --snapshots"), "belongs to the standby");
-    second.run(1, &words("standby follow web --lag-max 1s"));
-    wait("the lag is an alert", || {
-        second
-            .run(1, &words("alert list"))
-            .contains("Standbys are behind")
-            .then_some(())
-    });
-
-    first.run(1, &words("standby hand-over web"));
-    first.run(1, &words("standby remove web"));
-    second.refuses(1, &words("standby fail-over web"), "may still run");
-    fill(&first, "a", "4");
-    first.run(1, &words("standby hand-over web"));
-    first.refuses(1, &words("vm start web"), "is a standby");
-    first.refuses(1, &words("standby fail-over web"), "may still run");
-    second.run(1, &words("standby fail-over web"));
-    stop(&second, "web");
-    for (volume, seed) in [("a", "4"), ("b", "3"), ("web-test.a", "9")] {
-        verify(&second, volume, seed);
-    }
-
-    // The first backup has what the guest has written.
-    second.run(1, &words("backup run web"));
-    sync(&first);
-    fill(&second, "b", "5");
-    second.run(1, &words("standby hand-over web"));
-    assert_eq!(sync(&first), [4, 0, 4]);
-    first.run(1, &words("standby fail-over web"));
-    stop(&first, "web");
-    verify(&first, "a", "4");
-    verify(&first, "b", "5");
-    sync(&second);
-    second.refuses(1, &words("standby remove web"), "another site has taken it over");
-    second.refuses(1, &words("standby follow web --replace"), "no third site");
-    second.run(1, &words("vm delete web"));
-    second.run(1, &words("standby remove web"));
-    assert!(!second.run(1, &words("snapshot list a")).contains("standby"));
 }
 
 #[test]
@@ -180,6 +111,78 @@ fn a_standby_has_one_instant_although_its_round_is_broken_off() {
     verify(&first, "lost", "3");
 }
 
+mod slow {
+    use super::*;
+
+#[test]
+fn a_standby_follows_takes_over_and_hands_back() {
+    let Some([first, second]) = sites() else { return };
+    first.run(1, &words("volume resize b --size 48M"));
+    bench(
+        &first.attach(1, "b"),
+        "--fill --seed 2 --bs 64K --offset 40M --size 2M",
+    );
+    let mut client = Client::connect(first.attach(1, "a").as_ref(), 1, 4096).unwrap();
+    client.discard(MIB, MIB, 0);
+    client.finish(1).unwrap();
+    drop(client);
+    first.run(1, &words("backup create web"));
+    assert_eq!(sync(&second), [2, 0, 2]);
+    second.run(1, &words("standby test web"));
+    stop(&second, "web-test");
+    for disk in ["a", "b"] {
+        let [one, other] = [&first, &second].map(|site| site.str(&format!("{disk}.raw")));
+        first.run(1, &["volume", "export", disk, &one]);
+        second.run(1, &["volume", "export", &format!("web-test.{disk}"), &other]);
+        stdout(Command::new("cmp").args([one, other]));
+    }
+    fill(&second, "web-test.a", "9");
+
+    let backup = back_up(&first, "3");
+    second.wait(1, "it follows by itself", |status| {
+        status["standbys"][0]["backup"] == backup
+    });
+    second.refuses(1, &words("standby fail-over web"), "standby hand-over web");
+    second.refuses(1, &words("volume delete a --snapshots"), "belongs to the standby");
+    second.run(1, &words("standby follow web --lag-max 1s"));
+    wait("the lag is an alert", || {
+        second
+            .run(1, &words("alert list"))
+            .contains("Standbys are behind")
+            .then_some(())
+    });
+
+    first.run(1, &words("standby hand-over web"));
+    first.run(1, &words("standby delete web"));
+    second.refuses(1, &words("standby fail-over web"), "may still run");
+    fill(&first, "a", "4");
+    first.run(1, &words("standby hand-over web"));
+    first.refuses(1, &words("vm start web"), "is a standby");
+    first.refuses(1, &words("standby fail-over web"), "may still run");
+    second.run(1, &words("standby fail-over web"));
+    stop(&second, "web");
+    for (volume, seed) in [("a", "4"), ("b", "3"), ("web-test.a", "9")] {
+        verify(&second, volume, seed);
+    }
+
+    // The first backup has what the guest has written.
+    second.run(1, &words("backup create web"));
+    sync(&first);
+    fill(&second, "b", "5");
+    second.run(1, &words("standby hand-over web"));
+    assert_eq!(sync(&first), [4, 0, 4]);
+    first.run(1, &words("standby fail-over web"));
+    stop(&first, "web");
+    verify(&first, "a", "4");
+    verify(&first, "b", "5");
+    sync(&second);
+    second.refuses(1, &words("standby delete web"), "another site has taken it over");
+    second.refuses(1, &words("standby follow web --replace"), "no third site");
+    second.run(1, &words("vm delete web"));
+    second.run(1, &words("standby delete web"));
+    assert!(!second.run(1, &words("snapshot list a")).contains("standby"));
+}
+
 #[test]
 fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
     let Some([first, second]) = sites() else { return };
@@ -205,7 +208,7 @@ fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
     fill(&first, "a", "3");
     first.start_vm(1, "web").unwrap();
 
-    second.run(1, &words("volume create filler --size 1G --mirror 1"));
+    second.run(1, &words("volume create filler --size 1G --copies 1"));
     let filler = second.attach(1, "filler");
     bench(&filler, "--fill --bs 1M --size 800M");
     for at in (800..).step_by(4) {
@@ -227,4 +230,5 @@ fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
     fs::rename(first.str("away"), &kernel).unwrap();
     stop(&second, "web");
     verify(&second, "a", "3");
+}
 }

@@ -49,7 +49,7 @@ fn an_operator_uploads_images_and_exports_the_same_bytes() {
     }
     // At this size an export asks where the holes are.
     user.run("volume resize m --size 2G");
-    user.run("snapshot take m s");
+    user.run("snapshot create m s");
     user.at(&cluster.address(2))
         .run("volume export m m.qcow2 --snapshot s");
     user.shell("qemu-img compare m.qcow2 a.raw");
@@ -69,9 +69,9 @@ fn an_operator_imports_only_from_opened_hosts_and_fills_no_disk() {
     no_source_is_a_path(&user, &cluster.str("a.raw"));
 
     let [open, closed] = [0; 2].map(|stalls| Mock::files(cluster.str(""), stalls));
-    let import = |name: &str, url: String| format!("volume create {name} --mirror 1 --from {url}");
+    let import = |name: &str, url: String| format!("volume create {name} --copies 1 --from {url}");
     user.refuses(&import("v", open.url("a.raw")), "no public address");
-    admin.run(&format!("cluster operators --import-hosts {}", open.address));
+    admin.run(&format!("cluster set --operator-import-hosts {}", open.address));
     user.refuses(&import("v", closed.url("a.raw")), "no public address");
     user.refuses(
         &import("v", open.url(&format!("at/{}/a.raw", closed.address))),
@@ -102,9 +102,9 @@ fn no_process_of_a_task_shows_its_url() {
     let cluster = Plan::with(&[]).start(1, 1);
     for role in ["operator", "admin"] {
         let (user, server) = (User::new(&cluster, role), Mock::silent());
-        cluster.run(1, &["cluster", "operators", "--import-hosts", &server.address]);
+        cluster.run(1, &["cluster", "set", "--operator-import-hosts", &server.address]);
         let url = server.url("a.raw?key=hidden");
-        let id = user.run(&format!("volume create {role} --mirror 1 --detach --from {url}"));
+        let id = user.run(&format!("volume create {role} --copies 1 --detach --from {url}"));
         wait("curl has connected", || (server.connections() > 0).then_some(()));
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         let mut lines =

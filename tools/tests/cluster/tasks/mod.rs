@@ -25,7 +25,7 @@ struct User {
 impl User {
     fn new(cluster: &Cluster, role: &str) -> Self {
         let token = cluster
-            .run(1, &["token", "add", role, "--role", role])
+            .run(1, &["token", "create", role, "--role", role])
             .trim()
             .to_owned();
         User {

@@ -37,7 +37,7 @@ fn an_import_is_resumed_cancelled_and_taken_over() {
     user.compare("resumed", "a.raw");
 
     let server = Mock::files(cluster.str(""), 2);
-    cluster.run(1, &["cluster", "operators", "--import-hosts", &server.address]);
+    cluster.run(1, &["cluster", "set", "--operator-import-hosts", &server.address]);
     let mut cancelled = begin(
         &user,
         &format!("volume create cancelled --from {}", server.url("a.raw")),
@@ -80,7 +80,7 @@ fn an_import_is_resumed_cancelled_and_taken_over() {
 fn a_repeated_piece_zeroes_only_what_is_to_be_zeros() {
     const HALF: usize = 64 << 10;
     let cluster = Plan::with(&[]).start(1, 1);
-    cluster.run(1, &["volume", "create", "v", "--size", "1M", "--mirror", "1"]);
+    cluster.run(1, &["volume", "create", "v", "--size", "1M", "--copies", "1"]);
     let socket = PathBuf::from(cluster.attach(1, "v"));
     // The node refuses a client until it has seen the last one off.
     let write = |piece: &[u8]| {
@@ -116,7 +116,7 @@ fn a_deletion_that_has_waited_spares_a_new_vm_of_the_same_name() {
             .unwrap()
     };
     let create = |name: &str| {
-        admin.run(&format!("volume create {name} --size 1M --mirror 1"));
+        admin.run(&format!("volume create {name} --size 1M --copies 1"));
         admin.define(name, "");
     };
     // These take both runners.

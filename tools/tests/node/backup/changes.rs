@@ -51,7 +51,7 @@ impl Scene {
         assert!(read <= 2 * MIB, "{read}");
         self.node.run(&["volume", "export", "v", &self.place.str("now")]);
         self.restore(&self.node, &backup, "restored", "now");
-        let full = self.node.json(&["backup", "run", "v", "--full"]);
+        let full = self.node.json(&["backup", "create", "v", "--full"]);
         assert!(full["backup"]["added"].as_u64().unwrap() < 4096, "{full}");
     }
 }
@@ -59,7 +59,7 @@ impl Scene {
 #[test]
 fn a_changed_block_of_a_clone_costs_one_mebibyte() {
     let scene = Scene::with_volume("base", "--stripe-unit 64K");
-    scene.node.run(&words("snapshot take base s"));
+    scene.node.run(&words("snapshot create base s"));
     scene.node.run(&words("volume clone base v --snapshot s"));
     when_unused(&scene.node, &words("volume delete base --snapshots"));
     scene

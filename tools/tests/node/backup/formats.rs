@@ -20,7 +20,7 @@ fn make_the_fixture() {
     let model = File::open(scene.place.path("model")).unwrap();
     model.read_exact_at(&mut block, LOST).unwrap();
     assert!(rot(&scene.place.str("state.img"), &block) > 0);
-    let error = scene.node.fails(&scene.with(&["backup", "run", "v"]));
+    let error = scene.node.fails(&scene.with(&["backup", "create", "v"]));
     assert!(error.contains("is incomplete"), "{error}");
     scene.model.write_all_at(&[0; 4096], LOST).unwrap();
     let all = tempfile::tempdir().unwrap();
@@ -43,7 +43,7 @@ fn backups_of_both_formats_are_restored() {
 
     let (socket, out) = (scene.place.str("rest.sock"), scene.place.str("out"));
     let restore = [
-        "backup", "restore", &names[1], "--as", "rest", "--socket", &socket,
+        "backup", "restore", &names[1], "--name", "rest", "--socket", &socket,
     ];
     let error = node.fails(&scene.with(&restore));
     assert!(error.contains("is incomplete"), "{error}");

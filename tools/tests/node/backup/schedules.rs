@@ -25,7 +25,7 @@ fn scheduled_backups_are_tasks_on_their_owners_side_by_side() {
         &[
             "backup",
             "connect",
-            "--to",
+            "--repository",
             &repository,
             "--password-file",
             &password,
@@ -103,6 +103,9 @@ fn scheduled_backups_are_tasks_on_their_owners_side_by_side() {
     }
 }
 
+mod slow {
+    use super::*;
+
 #[test]
 fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
     let place = Place::new();
@@ -110,7 +113,7 @@ fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
     let define = |name: &str| {
         std::fs::write(place.path(name), name.repeat(1 << 20)).unwrap();
         node.run(&words(&format!(
-            "volume create {name} --mirror 1 --format raw --from {}",
+            "volume create {name} --copies 1 --format raw --from {}",
             place.str(name)
         )));
         let definition = format!(
@@ -123,7 +126,7 @@ fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
     define("x");
     std::fs::write(place.path("password"), PASSWORD).unwrap();
     let all = format!(
-        "backup schedule --all --to {} --password-file {}",
+        "backup schedule --all --repository {} --password-file {}",
         place.str("repository"),
         place.str("password")
     );
@@ -133,8 +136,8 @@ fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
     );
     assert!(!place.path("repository").exists());
 
-    let in_india = chrono::Utc::now() + chrono::TimeDelta::minutes(330);
-    let at = (in_india - chrono::TimeDelta::hours(1)).format("%H:%M");
+    let in_india = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(330);
+    let at = (in_india - jiff::SignedDuration::from_hours(1)).strftime("%H:%M");
     let said = node.run(&words(&format!(
         "{all} --daily 7 --monthly 12 --at {at} --zone Asia/Kolkata --except x"
     )));
@@ -182,7 +185,8 @@ fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
         each(&list).all(|kept| kept["name"] == "b" && kept["id"] != first["backup"]["id"]),
         "{list}"
     );
-    node.run(&words("backup restore b --as copy"));
+    node.run(&words("backup restore b --name copy"));
     node.run(&["volume", "export", "copy", &place.str("copy.raw")]);
-    super::assert_equal(&place.str("b"), &place.str("copy.raw"));
+    super::super::assert_equal(&place.str("b"), &place.str("copy.raw"));
+}
 }

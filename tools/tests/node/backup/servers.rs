@@ -41,7 +41,15 @@ fn a_repository_is_reached_by_sftp_only_on_the_known_server() {
         std::fs::write(&hosts, format!("[127.0.0.1]:{port} {public}")).unwrap();
     };
     scene.repository = format!("sftp://me@127.0.0.1:{port}/repository");
-    let first = scene.with(&["backup", "run", "v", "--ssh-key", &key, "--known-hosts", &hosts]);
+    let first = scene.with(&[
+        "backup",
+        "create",
+        "v",
+        "--sftp-key",
+        &key,
+        "--known-hosts",
+        &hosts,
+    ]);
     trust(&key);
     scene.node.refuses(&first, "key mismatch");
     trust(&host);
@@ -181,7 +189,7 @@ fn a_repository_is_reached_by_s3_in_the_region_of_its_server() {
         let mut command = with_keys(program(), secret);
         command.args(scene.with(&[
             "backup",
-            "run",
+            "create",
             "v",
             "--control",
             &scene.place.str("state/control.sock"),
@@ -208,6 +216,6 @@ fn forget_one_and_restore(scene: &Scene) {
         .to_owned();
     scene.write(0, 7);
     scene.back_up();
-    scene.node.run(&["backup", "forget", &format!("v@{first}")]);
+    scene.node.run(&["backup", "delete", &format!("v@{first}")]);
     scene.restore(&scene.node, "v", "new", "model");
 }

@@ -53,7 +53,10 @@ impl Scene {
     fn stopped_run(&self) -> Child {
         wait("a run is caught", || {
             let before = self.files("snapshots").len();
-            let mut run = self.command(&["backup", "run", "v", "--full"]).spawn().unwrap();
+            let mut run = self
+                .command(&["backup", "create", "v", "--full"])
+                .spawn()
+                .unwrap();
             let has_lock = || {
                 let mut locks = self.place.path("repository/locks").read_dir().unwrap();
                 locks.any(|lock| lock.unwrap().file_name().len() == 64)
@@ -93,7 +96,7 @@ fn nothing_is_removed_while_another_program_has_a_lock() {
     // The run counts on the data of the backup that is forgotten.
     assert!(
         scene
-            .warnings(&["backup", "forget", &first])
+            .warnings(&["backup", "delete", &first])
             .contains("uses the repository")
     );
     signal(&run, Signal::CONT);
@@ -134,7 +137,7 @@ fn nothing_is_removed_while_another_program_has_a_lock() {
     let before = scene.data_bytes();
     assert!(
         scene
-            .warnings(&["backup", "forget", &last])
+            .warnings(&["backup", "delete", &last])
             .contains("uses the repository")
     );
     assert_eq!(scene.data_bytes(), before);
@@ -188,7 +191,7 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
     let pack = std::fs::File::options().write(true).open(scene.pack()).unwrap();
     pack.write_all_at(b"rot", 2 * MIB + MIB / 2).unwrap();
     let (socket, out) = (scene.place.str("saved.sock"), scene.place.str("out"));
-    let restore = ["backup", "restore", "v", "--as", "saved", "--socket", &socket];
+    let restore = ["backup", "restore", "v", "--name", "saved", "--socket", &socket];
     scene.node.refuses(&restore, "--salvage");
     scene.node.refuses(&["backup", "verify"], "stores again");
 
@@ -220,7 +223,7 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
         "backup",
         "restore",
         &first,
-        "--as",
+        "--name",
         "rest",
         "--salvage",
         "--socket",
@@ -240,7 +243,7 @@ fn damage_is_salvaged_and_the_next_run_heals_it() {
     scene.node.refuses(&["backup", "prune"], "lacks data");
     for line in verified.lines().filter(|line| line.starts_with("v@")) {
         scene
-            .command(&["backup", "forget", &line[..10]])
+            .command(&["backup", "delete", &line[..10]])
             .output()
             .unwrap();
     }
@@ -308,7 +311,7 @@ fn without_an_index_a_damaged_pack_is_salvaged_and_lost_trees_end_no_prune() {
         "backup",
         "restore",
         "v",
-        "--as",
+        "--name",
         "saved",
         "--salvage",
         "--socket",
@@ -356,7 +359,7 @@ fn a_backup_from_the_future_is_older_than_those_that_follow_it() {
         "backup",
         "restore",
         "v",
-        "--as",
+        "--name",
         "old",
         "--socket",
         &scene.place.str("old.sock"),
@@ -396,7 +399,7 @@ fn a_full_repository_can_be_emptied() {
     let (first, _) = scene.back_up();
     let before = scene.data_bytes();
     scene.write_much(64, 23);
-    scene.node.refuses(&["backup", "run", "v"], "No space");
+    scene.node.refuses(&["backup", "create", "v"], "No space");
     assert!(
         scene.data_bytes() < before + MIB,
         "the run has freed what it took"
@@ -410,7 +413,7 @@ fn a_full_repository_can_be_emptied() {
     // Not a block is left.
     std::fs::write(scene.place.path("nas/other"), vec![1; 50 << 20]).unwrap_err();
     scene.restore(&scene.node, "v", "read", "model");
-    scene.node.run(&["backup", "forget", &first]);
+    scene.node.run(&["backup", "delete", &first]);
     assert!(scene.data_bytes() < 5 * MIB);
     scene.write_much(6, 27);
     scene.back_up();
@@ -422,9 +425,11 @@ fn a_full_repository_can_be_emptied() {
 fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
     let scene = Scene::new();
     for number in 0..unibody_state::SNAPSHOTS_MAX {
-        scene.node.run(&["snapshot", "take", "v", &format!("s{number}")]);
+        scene
+            .node
+            .run(&["snapshot", "create", "v", &format!("s{number}")]);
     }
-    scene.node.fails(&["snapshot", "take", "v", "more"]);
+    scene.node.fails(&["snapshot", "create", "v", "more"]);
     scene.back_up();
     scene.write(0, 4);
     scene.back_up();
@@ -432,7 +437,7 @@ fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
     for number in 1..8 {
         scene.node.run(&[
             "snapshot",
-            "take",
+            "create",
             "v",
             &format!("backup-other{number}"),
             "--for=1d",
@@ -440,7 +445,7 @@ fn a_volume_with_all_the_snapshots_it_can_have_is_backed_up() {
     }
     scene
         .node
-        .fails(&["snapshot", "take", "v", "backup-more", "--for=1d"]);
+        .fails(&["snapshot", "create", "v", "backup-more", "--for=1d"]);
     scene.write(0, 5);
     scene.back_up();
     scene.restore(&scene.node, "v", "new", "model");
@@ -454,12 +459,12 @@ fn a_nearly_full_disk_is_backed_up() {
     create_unmirrored(&node, "v", "96M", &socket);
     let size = (node.status()["disks"][0]["capacity"].as_u64().unwrap() / 100 * 96 / MIB * MIB).to_string();
     runs(&["bench", &socket, "--fill", "--bs", "64K", "--size", &size]);
-    node.refuses(&["snapshot", "take", "v", "mine"], "% full");
+    node.refuses(&["snapshot", "create", "v", "mine"], "% full");
     node.run(&[
         "backup",
-        "run",
+        "create",
         "v",
-        "--to",
+        "--repository",
         &place.str("repository"),
         "--password-file",
         &password,

@@ -46,7 +46,7 @@ impl Scene {
             command.current_dir(self.place.path("")).output().unwrap()
         };
         let create = [
-            "volume", "create", "v", "--mirror", "1", "--socket", "v.sock", "--from", from,
+            "volume", "create", "v", "--copies", "1", "--socket", "v.sock", "--from", from,
         ];
         let done = run(&[&create[..], more].concat());
         let content = done.status.success().then(|| {
@@ -270,7 +270,7 @@ fn a_vhd_keeps_its_size_in_both_directions() {
     let socket = scene.place.str("w.sock");
     let raw = scene.place.str("d.raw");
     scene.node.run(&[
-        "volume", "create", "w", "--mirror", "1", "--socket", &socket, "--from", &raw,
+        "volume", "create", "w", "--copies", "1", "--socket", &socket, "--from", &raw,
     ]);
     for (name, format) in [("a.vhd", "vhd"), ("azure.vhd", "vhd-fixed"), ("a.vmdk", "vmdk")] {
         scene.node.run(&[
@@ -325,7 +325,7 @@ fn an_export_reads_only_where_there_is_data() {
         file.write_all_at(&scene.disk, at).unwrap();
     }
     let create = [
-        "volume", "create", "v", "--mirror", "1", "--socket", &socket, "--from", &model,
+        "volume", "create", "v", "--copies", "1", "--socket", &socket, "--from", &model,
     ];
     scene.node.run(&create);
     scene.node.run(&["volume", "resize", "v", "--size", "+1G"]);

@@ -18,7 +18,7 @@ fn nbd_clients_are_served_together_and_a_stalled_one_is_dropped() {
         "create",
         "v",
         "--size=3G",
-        "--mirror=1",
+        "--copies=1",
         "--socket",
         &device,
     ]);

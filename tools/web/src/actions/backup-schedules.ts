@@ -73,7 +73,6 @@ function policyOf(v: Values) {
       : ['--at', 'off', '--every', 'off'];
   return {
     isOn,
-    // Nodes with an older version refuse keys that they do not know.
     body: { keep, when: isOn && Object.values(when).some(Boolean) ? when : undefined },
     flags: [
       flag('repository', v.repository),

@@ -3,7 +3,7 @@
 import { stringify } from 'smol-toml';
 import { FULL_VMM } from '../api/vmms';
 import { randomId, url, words } from '../format';
-import { FORMAT_WITH_GUESTS, hasFormat, images, may, networks } from '../state';
+import {  images, may, networks } from '../state';
 import type { Spec } from '../types';
 import { type Action, type Choice, type Field, type Files, flag, isVm, job, sizeOf, type Values } from './action';
 import {
@@ -19,8 +19,6 @@ import {
   sourceOf,
 } from './parts';
 
-/** Nodes of a cluster with an older control format would refuse the key. */
-const FORMAT_WITH_BALLOON = 20;
 
 const hasImage = (v: Values) => v.kind === 'image';
 const needsLogin = (v: Values) => hasImage(v) && !v.own;
@@ -165,14 +163,12 @@ function specOf(v: Values, isos: unknown[]): Spec {
     vmm: isos.length || v.full ? FULL_VMM : undefined,
     ha: !!v.ha,
     display: true,
-    free_page_reporting: (!v.guest && hasFormat(FORMAT_WITH_BALLOON)) || undefined,
+    free_page_reporting: !v.guest || undefined,
     cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
     publish: words(v.publish),
-    ...(hasFormat(FORMAT_WITH_GUESTS) && {
       cdrom_drive: true,
       agent: !!(isos.length || v.full || v.guest),
       generation_id: !!v.guest,
-    }),
     boot: {
       ...(v.uefi && { uefi: true, variables: volume('.uefi') }),
       secure: !!v.secure || undefined,

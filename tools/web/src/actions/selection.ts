@@ -1,7 +1,6 @@
 // What can be done with several VMs at once. What takes time is one task, which goes on without the page.
 
 import { count } from '../format';
-import { FORMAT_WITH_GUESTS, hasFormat } from '../state';
 import type { Api, Vm } from '../types';
 import { type Action, type Step, table, type Values } from './action';
 import { backupScheduleAction } from './backup-schedules';
@@ -31,7 +30,7 @@ function each(
     background: !!work,
     plan(v): Step | Step[] {
       const steps = all.flatMap((vm) => one(vm).plan(v, {}));
-      return work && hasFormat(FORMAT_WITH_GUESTS)
+      return work 
         ? { commands: steps.flatMap((step) => step.commands), work: { 'each-vm': { vms, ...work(v) } }, files: [] }
         : steps;
     },

@@ -116,7 +116,7 @@ export class Cluster {
         assert.equal(child.exitCode ?? child.signalCode, null, `${name} has exited:\n${output}`);
         return /^ready$/m.test(output);
       });
-      this.token ??= await tokenOf('--api');
+      this.token ??= await tokenOf('--for-api');
       await until(`${name} has joined`, async () =>
         (await this.status()).nodes.some((node) => node.name === name && node.alive),
       );

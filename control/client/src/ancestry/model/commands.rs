@@ -46,8 +46,8 @@ impl World {
     fn track(&mut self, at: usize, name: &str, ancestry: Ancestry, findings: Findings) {
         assert!(ancestry.is_valid());
         assert_eq!(
-            *self.clusters[at].site.home.get_or_insert(ancestry.home.clone()),
-            ancestry.home
+            *self.clusters[at].site.maker.get_or_insert(ancestry.maker.clone()),
+            ancestry.maker
         );
         let findings = BTreeMap::from([(String::new(), findings)]);
         self.copy(at, name).tracking = Some(Tracking { ancestry, findings });
@@ -105,7 +105,7 @@ impl World {
             number: self.tick(),
             ..self.clusters[at].clone()
         };
-        (new.site.home, new.site.rescues) = (
+        (new.site.maker, new.site.rescues) = (
             Some(id_of(&["home", &new.number.to_string()])),
             new.site.rescues + 1,
         );
@@ -480,7 +480,7 @@ impl World {
         if let Some(vm) = self.live(at, name).map(|copy| copy.truth.vm) {
             let own = self.own(at, name);
             let fresh = Fresh {
-                home: own.home.clone(),
+                maker: own.maker.clone(),
                 ..self.fresh(at)
             };
             let (new, _) = Tree::of(&self.listing, &own.subject).claim(&own, &self.site(at), &fresh);

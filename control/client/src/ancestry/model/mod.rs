@@ -216,9 +216,9 @@ impl World {
                 .standbys
                 .get(name)
                 .map(|standby| standby.truth.vm);
-            if let Some(&(home, its_name)) = followed.and_then(|vm| kept.get(&vm)) {
+            if let Some(&(maker, its_name)) = followed.and_then(|vm| kept.get(&vm)) {
                 let (_, now) = self.sync(at, name)?.ok_or("a standby is stuck")?;
-                let real = &self.clusters[home].vms[its_name].truth;
+                let real = &self.clusters[maker].vms[its_name].truth;
                 require(
                     self.clusters[at].standbys[&now].truth.writes == real.writes,
                     "a standby is stuck",

@@ -19,7 +19,7 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::{DiskIndex, DiskService};
 use unibody_dataplane::replica::ChunkRef;
 use unibody_state::standing::{changed, missing};
-use unibody_state::{Changed, Command, Disk, FORMAT, FORMAT_WITH_STAMPS, Refused, State};
+use unibody_state::{Changed, Command, Disk, FORMAT, Refused, State};
 
 use super::evidence::{awaits_reports, has_all, is_behind, is_restored, later_volumes};
 use super::standing;
@@ -445,10 +445,7 @@ format!("the node's directory was restored from a backup: {updated} volumes cont
         disk: DiskUuid,
         found: &[ChunkRef],
     ) -> bool {
-        let may_be_older = match self.is_only_node(state) {
-            true => !self.catching_up.over,
-            false => state.format >= FORMAT_WITH_STAMPS,
-        };
+        let may_be_older = !self.is_only_node(state) || !self.catching_up.over;
         let entry = &self.entries[usize::from(index.0)];
         let was_known = entry.was_in_service && entry.disk.uuid == Some(disk);
         let mut volumes = found.iter().map(|chunk| chunk.key.volume);
@@ -465,12 +462,6 @@ format!("the node's directory was restored from a backup: {updated} volumes cont
         opened: &Opened,
     ) -> Result<(), NodeError> {
         let (disk, name) = (Disk(opened.uuid), &self.get(index).name);
-        if state.format < FORMAT_WITH_STAMPS
-            && !self.is_only_node(state)
-            && !opened.contents.stamps.is_empty()
-        {
-            return Err(NodeError::Wrong("it was used with a newer format of the control state: it is put into service once all nodes run this version".into()));
-        }
         // An empty disk from another control state would refuse the volume owners of this state.
         let is_foreign = !state.disks.contains_key(&disk) && opened.contents.hold(state, state).is_some();
         if !is_foreign && self.is_ours(state, index, opened.uuid, &opened.chunks) {
@@ -553,7 +544,6 @@ mod tests {
             false,
             &BTreeMap::new(),
             crate::disks::Keying::PLAIN,
-            true,
         )
         .unwrap();
         disk.enter_service(std::time::Instant::now());

@@ -22,7 +22,7 @@ fn peer(peers: &Peers, addresses: &[&str], token: &str) -> Arc<Peer> {
 }
 
 fn at(addresses: &[&str]) -> Arc<Peer> {
-    peer(&Peers::default(), addresses,  "token")
+    peer(&Peers::default(), addresses, "token")
 }
 
 fn read() -> Call {
@@ -42,7 +42,6 @@ fn change() -> Call {
         ..read()
     }
 }
-
 
 /// A server with TLS that gives these answers in turn. For `None` it closes the connection after it has read the request.
 /// Returns its address, and the number of each request's connection.
@@ -122,14 +121,10 @@ fn nodes_and_clients_pass_codes_on_and_know_whether_a_request_was_sent() {
 fn connections_are_dropped_at_a_rotation_or_a_new_address() {
     for (address, token, is_kept) in [("a:1", "t", true), ("b:1", "t", false), ("a:1", "u", false)] {
         let peers = Peers::default();
-        let before = peer(&peers, &["a:1"],  "t");
-        assert_eq!(
-            Arc::ptr_eq(&before, &peer(&peers, &[address],  token)),
-            is_kept
-        );
+        let before = peer(&peers, &["a:1"], "t");
+        assert_eq!(Arc::ptr_eq(&before, &peer(&peers, &[address], token)), is_kept);
     }
 }
-
 
 #[test]
 fn a_status_longer_than_10_mib_is_read() {
@@ -147,5 +142,5 @@ fn a_status_longer_than_10_mib_is_read() {
     let body = serde_json::to_string(&status).unwrap();
     assert!(body.len() > 10 << 20);
     let (address, _) = server(vec![Some((200, &*body.leak()))].leak());
-assert_eq!(at(&[&address]).send(&change()), Ok(status));
+    assert_eq!(at(&[&address]).send(&change()), Ok(status));
 }

@@ -32,7 +32,7 @@ use crate::raft;
 
 /// Asks all nodes for their reports.
 pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
-    let (view, confirmed) = handle.upgraded_view().await;
+    let (view, confirmed) = handle.view().await;
     let mut reported = handle.reports(&view.state).await;
     let raft = handle.cluster.status();
     let state = &*view.state;
@@ -61,10 +61,7 @@ pub(crate) async fn read(handle: &ClusterHandle) -> ClusterStatus {
         space: room::space(state),
         networks: networks::summaries(state, &reported),
         format: state.format,
-        site: state
-            .keys
-            .site()
-            .filter(|_| state.format >= unibody_state::FORMAT_WITH_RECOVERY),
+        site: state.keys.site(),
         shutdown: crate::shutdown::status(state),
         recovery_key: crate::volumes::recovery_key::fingerprint(state),
         standbys: (state.standbys.iter())

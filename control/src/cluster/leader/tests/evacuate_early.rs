@@ -2,15 +2,15 @@
 
 use unibody_dataplane::config::Change;
 use unibody_dataplane::ids::{BootId, PowerId};
+use unibody_state::FORMAT;
 use unibody_state::fixtures::attach;
-use unibody_state::{FORMAT, FORMAT_WITH_EARLY_REBUILDS};
 
 use super::*;
 
 /// Four nodes with 200 small volumes.
-fn filled(format: u32) -> State {
+fn filled() -> State {
     let mut state = cluster(4);
-    state.format = format;
+    state.format = FORMAT;
     for n in 0..200 {
         let chunks = planner::plan_chunks(&state, 1, 2).unwrap();
         let (name, disks) = (format!("v{n}"), chunks.concat());
@@ -57,7 +57,7 @@ fn carry_out(state: &mut State, observed: &ObservedState) -> BTreeMap<u128, u32>
 
 #[test]
 fn a_failed_disk_is_spread_over_all_others_although_one_is_new() {
-    let mut state = filled(FORMAT);
+    let mut state = filled();
     let new = Command::AddDisk {
         disk: DiskUuid(12),
         node: NodeId(1),
@@ -79,7 +79,7 @@ fn a_failed_disk_is_spread_over_all_others_although_one_is_new() {
 
 #[test]
 fn what_is_not_rebuilt_goes_back_to_a_disk_that_returns() {
-    let mut state = filled(FORMAT);
+    let mut state = filled();
     let observed = with_failed(&state, &[10]);
     let before = carry_out(&mut state, &observed);
     heal_but(&mut state, &[10, 11, 20, 21]);
@@ -89,9 +89,9 @@ fn what_is_not_rebuilt_goes_back_to_a_disk_that_returns() {
 }
 
 #[test]
-fn several_disks_of_a_node_full_targets_and_old_nodes_wait_until_the_disk_is_lost() {
-    let targets = |format, failed: &[u128], used: u64, is_lost: bool| {
-        let mut state = filled(format);
+fn several_disks_of_a_node_and_full_targets_wait_until_the_disk_is_lost() {
+    let targets = |failed: &[u128], used: u64, is_lost: bool| {
+        let mut state = filled();
         let mut observed = with_failed(&state, failed);
         for &disk in &observed.online {
             observed.usage.update(disk, 100 << 30, (100 - used) << 30);
@@ -101,23 +101,19 @@ fn several_disks_of_a_node_full_targets_and_old_nodes_wait_until_the_disk_is_los
         }
         carry_out(&mut state, &observed).len()
     };
-    assert!(targets(FORMAT, &[10, 20], 70, false) > 0);
-    for (format, failed, used) in [
-        (FORMAT, &[10, 11][..], 70),
-        (FORMAT, &[10], 86),
-        (FORMAT_WITH_EARLY_REBUILDS - 1, &[10], 70),
-    ] {
+    assert!(targets(&[10, 20], 70, false) > 0);
+    for (failed, used) in [(&[10, 11][..], 70), (&[10], 86)] {
         assert_eq!(
-            [false, true].map(|is_lost| targets(format, failed, used, is_lost) > 0),
+            [false, true].map(|is_lost| targets(failed, used, is_lost) > 0),
             [false, true],
-            "{format} {failed:?} {used}"
+            "{failed:?} {used}"
         );
     }
 }
 
 #[test]
 fn a_failed_disk_does_not_wait_for_another_that_is_being_emptied() {
-    let mut state = filled(FORMAT);
+    let mut state = filled();
     leave(&mut state, 40);
     let commands = plan(&state, &with_failed(&state, &[10]));
     state.apply_all(commands.clone());
@@ -137,7 +133,7 @@ fn a_failed_disk_does_not_wait_for_another_that_is_being_emptied() {
 
 #[test]
 fn a_forecast_counts_what_finds_no_room() {
-    let state = filled(FORMAT);
+    let state = filled();
     let (mut observed, victims) = (with_failed(&state, &[]), [Disk(DiskUuid(10))].into());
     let mut forecast = |used: u64| {
         (observed.online.clone().into_iter()).for_each(|disk| observed.usage.update(disk, 100, 100 - used));

@@ -204,7 +204,7 @@ fn a_vm_leaves_a_drained_node_only_if_memory_is_reserved_for_it() {
 fn a_node_owns_no_more_volumes_than_its_data_plane_supports() {
     let mut state = cluster(2);
     volume(&mut state, "v", Some(1));
-    let most = owned_max(&state);
+    let most = VOLUMES_MAX;
     let volumes = &mut state.volumes;
     let one = volumes["v"].clone();
     for n in 1..most {

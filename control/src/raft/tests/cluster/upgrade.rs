@@ -22,11 +22,13 @@ pub(super) fn renew_leases(members: &[Member]) {
 #[test]
 fn the_format_is_raised_once_every_node_supports_it() {
     let mut members = cluster_with(FORMAT_SERVED, 3, &Cuts::default());
-wait_until("the last release's format", || {
-renew_leases(&members);
-members.iter().all(|member| member.state().format == FORMAT_SERVED)
-});
- for number in 0..3 {
+    wait_until("the last release's format", || {
+        renew_leases(&members);
+        members
+            .iter()
+            .all(|member| member.state().format == FORMAT_SERVED)
+    });
+    for number in 0..3 {
         for disk in 0..10 {
             renew_leases(&members);
             let add = add_disk(&members[number], 10 * number as u128 + disk);
@@ -64,7 +66,6 @@ fn a_program_that_lacks_the_clusters_format_is_not_admitted() {
     assert_eq!(members[0].state().nodes.len(), 1);
 }
 
-
 #[test]
 fn an_old_format_is_raised_without_a_node_only_if_that_is_named() {
     let mut members = cluster_with(FORMAT_OLDEST, 3, &Cuts::default());
@@ -85,7 +86,9 @@ fn an_old_format_is_raised_without_a_node_only_if_that_is_named() {
         assert_eq!(members[0].state().format, FORMAT_OLDEST);
         pass(1, "n2", &|| ()).unwrap();
     });
-    wait_until("the old entries are in a snapshot", || members[0].status().snapshot > 0);
+    wait_until("the old entries are in a snapshot", || {
+        members[0].status().snapshot > 0
+    });
 
     // The node returns with its old program.
     members[2].start(&Start::Resume(Vec::new()));

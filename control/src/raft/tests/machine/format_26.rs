@@ -1,7 +1,7 @@
 //! The golden files of format 26. Never change them: a new format gets files of its own.
 
+use unibody_state::Command;
 use unibody_state::fixtures::define_vm;
-use unibody_state::{Command, FORMAT_WITH_VMMS};
 
 use super::{add_node, check_golden_files};
 
@@ -12,7 +12,7 @@ fn format_26_is_unchanged() {
     let (needs, written) = unibody_client::definition::Definition::parse(DEFINITION)
         .and_then(|definition| definition.to_json())
         .unwrap();
-    assert_eq!((needs.format, &*written), (FORMAT_WITH_VMMS, DEFINITION));
+    assert_eq!(written, DEFINITION);
     let commands = vec![
         add_node(1),
         Command::UseFormat { format: 26 },

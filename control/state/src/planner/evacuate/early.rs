@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::{MOVES_MAX, applied, empty_disk, for_each_volume, take_room};
 use crate::planner::balance::{CROWDED, DiskUsage, FULL};
 use crate::planner::{ObservedState, columns, placer};
-use crate::{Command, Disk, FORMAT_WITH_EARLY_REBUILDS, Replica, ReplicaState, State, Volume};
+use crate::{Command, Disk, Replica, ReplicaState, State, Volume};
 
 /// A disk counts as failed after so long out of service. Its node has tried to open it three times by then, and copying begins within a
 /// minute.
@@ -24,13 +24,8 @@ pub fn hindrance(state: &State, observed: &ObservedState, disk: Disk) -> Option<
         let is_open = state.has_replicas(other.0) && !state.leaves(*other) && !observed.lost.contains(other);
         *other != disk && node(other) == node(&disk) && is_open
     };
-    if state.format < FORMAT_WITH_EARLY_REBUILDS {
-        Some("some nodes run an older version")
-    } else if observed.missing.iter().any(has_failed_too) {
-        Some("several disks of its node are out of service")
-    } else {
-        None
-    }
+    let are_several = observed.missing.iter().any(has_failed_too);
+    are_several.then_some("several disks of its node are out of service")
 }
 
 /// Gives new places to what is on failed disks.

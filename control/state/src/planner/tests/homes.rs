@@ -119,7 +119,7 @@ fn one_copy_is_striped_over_the_home_and_the_other_over_all_other_nodes() {
 
 #[test]
 fn hard_disks_and_clusters_of_an_older_format_stay_spread() {
-    let (mut hard, mut older) = (Cluster::new(4, 1), Cluster::new(4, 1));
+    let mut hard = Cluster::new(4, 1);
     for disk in (1..=4).map(|n| Disk(DiskUuid(n))) {
         let class = "hdd".into();
         hard.0
@@ -128,15 +128,6 @@ fn hard_disks_and_clusters_of_an_older_format_stay_spread() {
     hard.add_vm("a", 100, 1, Some(1));
     hard.rest();
     assert!(hard.on("a", 1) <= 52, "{:?}", hard.by_disk("a"));
-    older.0.format = FORMAT_WITH_HOMES - 1;
-    let plan = planner::plan_chunks_near(&older.0, 100, 2, None, Some(NodeId(1)), &BTreeSet::new()).unwrap();
-    assert!(plan.iter().filter(|disks| disks.contains(&DiskUuid(1))).count() <= 52);
-    older.add_vm("a", 100, 1, None);
-    let mut stays = Stays::default();
-    assert_eq!(
-        [0, DISPLACED_MINUTES].map(|minutes| stays.pass(&older.0, minutes)),
-        [[], []]
-    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::{Refused, State, Vm, check_range, is_default};
 
 /// An ancestry lists so many earlier branches, and as many overruled ones. The backups of those list the rest.
 pub const BRANCHES_MAX: usize = 64;
-/// The hexadecimal digits of a subject, a branch or a home.
+/// The hexadecimal digits of a subject, a branch or a maker.
 pub const ANCESTRY_ID_DIGITS: usize = 16;
 
 /// A place in a branch.
@@ -37,7 +37,8 @@ pub struct Ancestry {
     /// The place.
     pub at: Place,
     /// The cluster that makes the branch. Unlike its site, this changes in a rescue. Empty for a backup of a release before 0.5.
-    pub home: String,
+    #[serde(rename = "home")]
+    pub maker: String,
     /// When the branch began, seconds since 1970.
     pub since: u64,
     /// The branch replaces the earlier and the overruled ones. Otherwise it may be a copy that was made for practice.
@@ -96,7 +97,7 @@ impl Ancestry {
             |id: &String| id.len() == ANCESTRY_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         let branches = self.past.iter().chain(&self.overruled).chain([&self.at]);
         self.past.len().max(self.overruled.len()) <= BRANCHES_MAX
-            && (self.home.is_empty() || is_id(&self.home))
+            && (self.maker.is_empty() || is_id(&self.maker))
             && branches
                 .map(|place| &place.branch)
                 .chain([&self.subject])
@@ -143,8 +144,8 @@ impl State {
         };
         if number != track.number
             || old.as_ref().map(|old| &old.ancestry.at) != track.old.as_ref()
-            || *self.recovery.home.as_ref().unwrap_or(&track.new.home) != track.new.home
-            || track.new.home.is_empty()
+            || *self.recovery.maker.as_ref().unwrap_or(&track.new.maker) != track.new.maker
+            || track.new.maker.is_empty()
         {
             return Err(Refused::overtaken(name));
         }
@@ -159,7 +160,7 @@ impl State {
             true => self.vm_mut(name)?.tracking = new,
             false => Arc::make_mut(&mut self.volume_mut(name)?.past).tracking = new,
         }
-        self.recovery.home = Some(track.new.home.clone());
+        self.recovery.maker = Some(track.new.maker.clone());
         Ok(())
     }
 }
@@ -178,8 +179,8 @@ mod tests {
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         state.apply(&Command::small_volume(DiskUuid(1))).unwrap();
         let at = |count: u64| json!({ "branch": "b".repeat(16), "count": count });
-        let mut track = |number: u32, old: Option<u64>, new, home: &str| {
-            let new = json!({ "subject": "a".repeat(16), "at": at(new), "home": home.repeat(16), "since": 0, "confirmed": true });
+        let mut track = |number: u32, old: Option<u64>, new, maker: &str| {
+            let new = json!({ "subject": "a".repeat(16), "at": at(new), "home": maker.repeat(16), "since": 0, "confirmed": true });
             let job = json!({ "name": "v", "vm": false, "location": "" });
             let track =
                 json!({ "job": job, "number": number, "old": old.map(at), "new": new, "findings": {} });
@@ -190,7 +191,7 @@ mod tests {
         assert!(!track(1, None, 1, "x"), "no identity");
         assert!(track(1, None, 1, "c"));
         assert!(!track(1, None, 1, "c"), "a count is drawn twice");
-        assert!(!track(1, Some(1), 2, "d"), "another home");
+        assert!(!track(1, Some(1), 2, "d"), "another maker");
         assert!(track(1, Some(1), 2, "c"));
     }
 }

@@ -94,12 +94,6 @@ impl Session {
         self.vrings.iter().any(|vring| vring.running)
     }
 
-    /// Whether a queue is larger than the front end has said for the in-flight log.
-    pub(crate) fn needs_annex(&self) -> bool {
-        let log = self.log.as_ref();
-        log.is_some_and(|log| self.vrings.iter().any(|vring| log.needs_annex(vring.size)))
-    }
-
     /// Whether the queues have stopped with requests that only the in-flight log knows.
     pub(crate) fn has_left_requests(&self) -> bool {
         self.is_still() && self.log.as_ref().is_some_and(|log| log.has_requests())

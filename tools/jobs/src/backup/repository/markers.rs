@@ -10,12 +10,12 @@ use super::cipher::hash;
 use super::{ORDER, Repository, SITE, TAG, TAKEN_OVER, tags};
 
 impl Repository {
-    /// Writes a marker that follows all of `tree`. Without an ancestry it has only the tags that version 0.4.0 reads.
+    /// Writes a marker that follows all of `tree`.
     pub(in crate::backup) fn mark(
         &self,
         (started, tree): (&Listed, &Tree<'_>),
         site: &str,
-        ancestry: Option<&Ancestry>,
+        ancestry: &Ancestry,
     ) -> Result<()> {
         let _lock = self.lock()?;
         let sealed = self.backend.read(FileType::Snapshot, &started.id.parse()?)?;
@@ -31,10 +31,7 @@ impl Repository {
         );
         snapshot.tags = Default::default();
         let common = [TAG, "vm", TAKEN_OVER, &site, &order].map(str::to_owned);
-        for tag in common
-            .into_iter()
-            .chain(ancestry.into_iter().flat_map(tags::write))
-        {
+        for tag in common.into_iter().chain(tags::write(ancestry)) {
             snapshot.tags.add(tag);
         }
         if let Some(summary) = &mut snapshot.summary {
@@ -52,7 +49,7 @@ impl Repository {
             Some(last) if Some(&last.ancestry.at) == branch.past.last() => {
                 let mut first = branch.clone();
                 first.at.count = 0;
-                self.mark((last, &tree), site, Some(&first)).map(|()| true)
+                self.mark((last, &tree), site, &first).map(|()| true)
             }
             _ => Ok(false),
         }

@@ -9,7 +9,7 @@ pub(super) fn write(ancestry: &Ancestry) -> Vec<String> {
     let values = [
         ("subject", ancestry.subject.clone()),
         ("branch", place(&ancestry.at)),
-        ("home", ancestry.home.clone()),
+        ("home", ancestry.maker.clone()),
         ("since", ancestry.since.to_string()),
         ("past", Vec::from_iter(ancestry.past.iter().map(place)).join("+")),
         (
@@ -37,13 +37,13 @@ pub(super) fn read<'a>(tags: impl Iterator<Item = &'a str> + Clone) -> Option<An
     let ancestry = Ancestry {
         subject: value("subject")?.into(),
         at: place(value("branch")?)?,
-        home: value("home")?.into(),
+        maker: value("home")?.into(),
         since: value("since")?.parse().ok()?,
         confirmed: !tags.clone().any(|tag| tag == UNCONFIRMED),
         past: list("past").map(place).collect::<Option<_>>()?,
         overruled: list("overruled").map(place).collect::<Option<_>>()?,
     };
-    (ancestry.is_valid() && !ancestry.home.is_empty()).then_some(ancestry)
+    (ancestry.is_valid() && !ancestry.maker.is_empty()).then_some(ancestry)
 }
 
 #[cfg(test)]

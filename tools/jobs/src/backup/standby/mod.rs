@@ -327,7 +327,10 @@ impl Job<'_> {
             self.change(StandbyCommand::End { start: false })?;
         }
         if vm.is_some() && !owns_volumes {
-            let kept = format!("before-standby-{}", chrono::Utc::now().format("%Y%m%d-%H%M%S"));
+            let kept = format!(
+                "before-standby-{}",
+                jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S")
+            );
             self.target.take_snapshot(Kind::Vm, name, &kept, None)?;
             self.caller.warn(format!("the snapshot {kept} has the disks as this site left them: delete it when you no longer need it"));
         }

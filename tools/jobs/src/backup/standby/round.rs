@@ -298,10 +298,10 @@ impl Job<'_> {
             self.apply(
                 standby,
                 repository,
-                (site, base.map(|base| catalog.backup(base))),
+                base.map(|base| catalog.backup(base)),
                 &mut applied,
             )?;
-        } else if let Some(point) = point.filter(|point| site.tracks && point.ancestry.is_none()) {
+        } else if let Some(point) = point.filter(|point| point.ancestry.is_none()) {
             // The point is from before the upgrade. A forced failover needs its place without the repository.
             let ancestry = Some(backup.ancestry.clone().into());
             self.change(StandbyCommand::Advance(RecoveryPoint {
@@ -317,7 +317,7 @@ impl Job<'_> {
         &self,
         standby: &Standby,
         repository: &Repository,
-        (site, base): (&Site, Option<&Backup>),
+        base: Option<&Backup>,
         applied: &mut Applied,
     ) -> Result<()> {
         let (backup, point, status) = (&applied.backup, standby.point.as_ref(), self.client.status()?);
@@ -387,12 +387,7 @@ impl Job<'_> {
             time: backup.label.time,
             definition,
             snapshots: snapshots.clone(),
-            ancestry: backup
-                .label
-                .ancestry
-                .clone()
-                .filter(|_| site.tracks)
-                .map(Box::new),
+            ancestry: backup.label.ancestry.clone().map(Box::new),
         }))?;
         for volume in mended {
             let (action, plan) = (SalvageAction::Acknowledge, None);

@@ -58,7 +58,7 @@ impl Job<'_> {
         let decide = |_: &Site, _: &_, fresh: &Fresh| {
             Ok((
                 Ancestry {
-                    home: fresh.home.clone(),
+                    maker: fresh.maker.clone(),
                     ..new.clone()
                 },
                 findings.clone(),
@@ -142,7 +142,7 @@ impl Job<'_> {
                 }) if !is_busy => bail!("site {site:.8} can not take it: {why}"),
                 _ => ensure!(
                     begun.elapsed() < timeout,
-                    "no other site has applied its last backup in time. Run `unibody standby follow {name}` there, with version 0.5 or later"
+                    "no other site has applied its last backup in time. Run `unibody standby follow {name}`  there"
                 ),
             }
             self.caller.check()?;
@@ -175,7 +175,7 @@ impl Job<'_> {
             Unclear(others)
         );
         ensure!(
-            own.confirmed || !site.tracks,
+            own.confirmed,
             "VM {name} was restored or rescued here, and may be only a copy: if the original is gone, run `unibody backup claim {name}`"
         );
         Ok(None)
@@ -241,7 +241,7 @@ impl Job<'_> {
             .label
             .ancestry
             .clone()
-            .filter(|ancestry| !ancestry.home.is_empty());
+            .filter(|ancestry| !ancestry.maker.is_empty());
         self.change(StandbyCommand::Advance(RecoveryPoint {
             backup: Some(backup.id.clone()),
             ancestry: ancestry.map(Box::new),
@@ -281,7 +281,7 @@ impl Job<'_> {
             };
             let new = fork(&handover.ancestry, &fresh, true);
             if own.count() == 0 {
-                repository.mark((handover, &tree), site_id(&site)?, site.tracks.then_some(&new))?;
+                repository.mark((handover, &tree), site_id(&site)?, &new)?;
             }
             written = Some(new);
         }
@@ -326,7 +326,7 @@ impl Job<'_> {
         }
         self.continue_as(&new, true)?;
         let announce = |(repository, _): &(Repository, _)| repository.announce(all, site_id(&site)?, &new);
-        match site.tracks && reached.is_some_and(|reached| announce(reached).unwrap_or_default()) {
+        match reached.is_some_and(|reached| announce(reached).unwrap_or_default()) {
             true => self.continue_as(&new, false),
             false => {
                 self.caller.warn(

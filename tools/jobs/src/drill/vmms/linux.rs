@@ -1,6 +1,6 @@
 //! Builds the initial file system of the drill's Linux guest from this machine's BusyBox and fio, and the kernel's modules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, };
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::initramfs::Initramfs;
 use crate::load::work::{Pattern, Work};
 
 /// The drivers of the guest's disk. One without a file is taken to be built in.
@@ -26,52 +27,7 @@ pub(super) struct Linux {
     pub(super) release: String,
 }
 
-/// A cpio archive in the format `newc`.
-#[derive(Default)]
-struct Archive {
-    bytes: Vec<u8>,
-    paths: BTreeSet<String>,
-}
-
-impl Archive {
-    /// Adds an entry and the directories above it, unless it is there.
-    fn add(&mut self, path: &str, mode: usize, [major, minor]: [usize; 2], content: &[u8]) {
-        if !self.paths.insert(path.into()) {
-            return;
-        }
-        if let Some((parent, _)) = path.rsplit_once('/') {
-            self.add(parent, 0o040_755, [0; 2], &[]);
-        }
-        // Inode, mode, owner, group, links, time, size, the device that it is on, the device that it is, name's size, checksum.
-        let fields = [
-            0,
-            mode,
-            0,
-            0,
-            1,
-            0,
-            content.len(),
-            0,
-            0,
-            major,
-            minor,
-            path.len() + 1,
-            0,
-        ];
-        let head = format!(
-            "070701{}{path}\0",
-            fields.map(|field| format!("{field:08x}")).concat()
-        );
-        for part in [head.as_bytes(), content] {
-            self.bytes.extend(part);
-            self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
-        }
-    }
-
-    fn file(&mut self, path: &str, content: &[u8]) {
-        self.add(path.trim_start_matches('/'), 0o100_755, [0; 2], content);
-    }
-
+impl Initramfs {
     /// Adds a program of this machine, with its libraries.
     fn program(&mut self, name: &str) -> Result<()> {
         let is_program = |path: &PathBuf| {
@@ -227,8 +183,7 @@ impl Linux {
         let release = release(path, &kernel).with_context(|| {
             format!("{} is not a Linux kernel: give --kernel a bzImage, such as /boot/vmlinuz-*, or an ELF vmlinux", path.display())
         })?;
-        let mut archive = Archive::default();
-        archive.add("dev/console", 0o020_600, [5, 1], &[]);
+        let mut archive = Initramfs::default();
         archive.file("init", include_bytes!("init.sh"));
         archive.program("busybox")?;
         archive.program("fio")?;
@@ -246,10 +201,9 @@ impl Linux {
             );
             archive.file(&format!("{name}.fio"), job.as_bytes());
         }
-        archive.add("TRAILER!!!", 0, [0; 2], &[]);
         Ok(Linux {
             kernel,
-            initramfs: archive.bytes,
+            initramfs: archive.pack()?,
             release,
         })
     }

@@ -16,7 +16,6 @@ use guest::Guest;
 use turn::{SHUTDOWN, Trouble, Vm};
 use unibody_client::Client;
 use unibody_client::local_request::LocalRequest;
-use unibody_state::FORMAT_WITH_MIGRATION;
 use unibody_vmm_adapter::VmmKind;
 
 use super::certificate::Outage;
@@ -105,10 +104,7 @@ impl Relay {
             session.expected().forget(at);
         }
         // Its files and its process have to be on this machine.
-        let keys = match session.client.status()?.format >= FORMAT_WITH_MIGRATION {
-            true => format!("nodes = [{}]", toml::Value::String(session.plan.here.clone())),
-            false => String::new(),
-        };
+        let keys = format!("nodes = [{}]", toml::Value::String(session.plan.here.clone()));
         let serial = dir.path().join("serial");
         let definition = self.guest.define(&name, dir.path(), &serial, &keys)?;
         session.client.define_new_vm(&name, definition)?;

@@ -201,17 +201,17 @@ pub(super) fn lines(text: &str) -> Result<impl Iterator<Item = (usize, &str)> + 
     Ok(all.filter(|(_, line)| !line.is_empty()))
 }
 
-/// The text of a description with the line ends of Unix, and whether its encoding is a guess.
+/// The text of a description with the line ends of Unix, and whether some of its bytes could not be decoded.
 pub(super) fn decode(bytes: &[u8]) -> Result<(String, bool)> {
     ensure!(
         bytes.len() <= BYTES_MAX,
         "it has more than {} MiB, so it is no description",
         BYTES_MAX >> 20
     );
-    let (text, is_guess) = encoding::decode(bytes);
+    let (text, is_garbled) = encoding::decode(bytes);
     ensure!(
         !text.contains('\0'),
         "it has zero bytes, so it is UTF-16 without a byte order mark, or not a text: save it as UTF-8"
     );
-    Ok((text.replace("\r\n", "\n").replace('\r', "\n"), is_guess))
+    Ok((text.replace("\r\n", "\n").replace('\r', "\n"), is_garbled))
 }

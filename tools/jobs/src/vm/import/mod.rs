@@ -142,10 +142,10 @@ impl ImportVm {
     ) -> Result<(Description, VmSpec, ImportPlan)> {
         let read = || {
             ensure!(!bytes.is_empty(), "it is empty");
-            let (text, is_guess) = description::decode(bytes)?;
+            let (text, is_garbled) = description::decode(bytes)?;
             let mut vm = parse(&text)?;
-            vm.guesses.extend(is_guess.then(|| {
-                "the encoding of its description is a guess: if its name or notes are garbled, save that as UTF-8".into()
+            vm.guesses.extend(is_garbled.then(|| {
+                "its description is not in the encoding that it declares, so its name or notes are garbled: save it as UTF-8 with a byte order mark".into()
             }));
             let keys = Vec::from_iter(
                 vm.disks

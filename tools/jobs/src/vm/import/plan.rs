@@ -1,11 +1,10 @@
 //! Turns the description of another hypervisor's VM into a definition whose guest boots without new drivers.
 
 use anyhow::{Context, Result, bail, ensure};
-use unibody_client::api::ClusterStatus;
 use unibody_client::tasks::ImportChoices;
 use unibody_client::vms::{ImportPlan, ImportedDisk};
 use unibody_dataplane::ids::BLOCK;
-use unibody_state::{FORMAT_WITH_VMMS, VOLUME_BYTES_MAX, shell_word};
+use unibody_state::{VOLUME_BYTES_MAX, shell_word};
 use unibody_vmm_adapter::spec::{
     Bus, CDROMS_MAX, MEMORY_BYTES_MAX, Memory, NAME_BYTES_MAX, NETWORKS_MAX, NOTES_BYTES_MAX, NetworkSpec,
     TAGS_MAX, VCPUS_MAX, VOLUMES_MAX, is_tag,
@@ -232,7 +231,6 @@ pub(super) fn plan(
     vm: &Description,
     file: &str,
     choices: &ImportChoices,
-    status: &ClusterStatus,
 ) -> Result<(VmSpec, ImportPlan)> {
     let stem = || name_like(file.rsplit('/').next()?.split('.').next()?);
     let name = choices
@@ -295,8 +293,8 @@ pub(super) fn plan(
     spec.freeze = !vm.never_freezes;
     (spec.machine.windows, spec.generation_id) = (vm.is_windows, vm.is_windows || vm.has_generation_id);
     (spec.order, spec.cpu) = (vm.start_order, vm.cpu.clone());
-    // Other guests have both anyway, and older nodes lack the keys.
-    if vm.is_windows && status.format >= FORMAT_WITH_VMMS {
+    // Other guests have both anyway.
+    if vm.is_windows {
         spec.machine.nested = vm.is_nested.then_some(true);
         spec.machine.time_zone = vm.has_utc.then(|| "UTC".into());
     }

@@ -10,7 +10,7 @@ import { messageOf, parseSize, randomId, sizeText, some, words } from '../../for
 import { Fields } from '../../forms/fields';
 import { openAction } from '../../forms/form';
 import { parameter } from '../../router';
-import { hasFormat, may, networks } from '../../state';
+import { may, networks } from '../../state';
 import type { Api, Spec, Vm, VmDetail } from '../../types';
 import { Copyable } from '../../ui/copyable';
 import { Card, UrlSwitch } from '../../ui/layout';
@@ -23,7 +23,6 @@ export const firmwareOf = ({ boot }: Spec) =>
     .join(', ');
 
 const WHEN = 'Changes of the hardware apply at the next start.';
-const FORMAT_WITH_ADDRESSES = 27;
 
 /** A choice that also offers what the definition has, such as different buses for its disks. */
 function choice(key: string, label: string, present: string[], known: Record<string, string>): Field {
@@ -238,7 +237,7 @@ const linksOf = (spec: Spec) => String(spec.networks?.map((nic) => nic.network ?
 /** A guest that sets its network only at its first boot has to repeat that. */
 function followNetwork(old: Spec, changed: Spec, instance: string) {
   const { cloud_init } = changed;
-  if (!cloud_init || cloud_init.update_network || !hasFormat(FORMAT_WITH_ADDRESSES)) return;
+  if (!cloud_init || cloud_init.update_network ) return;
   if (isStatic(old)) changed.cloud_init = { ...cloud_init, update_network: true };
   else if (isStatic(changed) || linksOf(old) !== linksOf(changed))
     changed.cloud_init = { ...cloud_init, update_network: true, instance };

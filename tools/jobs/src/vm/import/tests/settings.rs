@@ -1,6 +1,5 @@
 //! Tests of what an import keeps, and of what it says where it guesses.
 
-use unibody_state::FORMAT_WITH_VMMS;
 use unibody_vmm_adapter::spec::{Bus, NicModel};
 
 use super::*;
@@ -11,10 +10,7 @@ fn changed(file: &str, changes: &[(&str, &str)]) -> (VmSpec, ImportPlan) {
         assert!(text.contains(old), "{old}");
         text.replace(old, new)
     });
-    let status = ClusterStatus {
-        format: FORMAT_WITH_VMMS,
-        ..ClusterStatus::default()
-    };
+    let status = ClusterStatus::default();
     let (_, spec, plan) = mapping_all()
         .plan(parser(file).unwrap(), text.as_bytes(), file, &status)
         .unwrap();

@@ -1,0 +1,143 @@
+//! What each release has stored opens whole: its cluster, its standalone node, its backups and its ledgers.
+//!
+//! `make-fixture.sh` has made each fixture with the program of its release. Never change one.
+
+use std::fs;
+use std::process::Command;
+
+use unibody_harness::net::Net;
+use unibody_harness::{Cluster, Node, Plan, bench, each, stdout, wait, words};
+use unibody_state::FORMAT;
+
+const ALL: [usize; 3] = [1, 2, 3];
+
+/// Unpacks a fixture onto three machines with the addresses that it knows.
+fn unpack(release: &str) -> Option<Cluster> {
+    let cluster = Plan::on(Net::new(3)?).stopped(3);
+    let fixture = format!("{}/tests/cluster/upgrade/{release}.tar.xz", env!("CARGO_MANIFEST_DIR"));
+    stdout(Command::new("tar").args(["-xf", &fixture, "-C", &cluster.str("")]));
+    for node in ALL {
+        let file = cluster.home(node) + "/node.json";
+        let config = fs::read_to_string(&file).unwrap();
+        fs::write(file, config.replace("/mnt/", &cluster.str(""))).unwrap();
+    }
+    Some(cluster)
+}
+
+fn verify(socket: &str, seed: &str, size: &str) {
+    bench(socket, &format!("--verify-only --seed {seed} --bs 4K --size {size}"));
+}
+
+/// Reads all that the fixture's list of contents names.
+fn check_contents(cluster: &Cluster) {
+    let repository = format!("--repository {} --password-file {}", cluster.str("repository"), cluster.str("password"));
+    for line in fs::read_to_string(cluster.str("contents")).unwrap().lines() {
+        let [kind, name, seed, size] = words(line)[..] else {
+            panic!("{line}")
+        };
+        let copy = format!("{kind}-{name}");
+        match kind {
+            "volume" => {
+                verify(&cluster.attach(1, name), seed, size);
+                continue;
+            }
+            "snapshot" => cluster.run(1, &words(&format!("volume clone {name} {copy} --snapshot before"))),
+            "backup" => cluster.run(1, &words(&format!("backup restore {name} --only {name} --name {copy} --copies 1 {repository}"))),
+            "standby" => {
+                let snapshots = cluster.json(1, &["snapshot", "list", name, "--is-volume"]);
+                let point = each(&snapshots["snapshots"]).last().unwrap()["name"].as_str().unwrap();
+                cluster.run(1, &["volume", "clone", name, &copy, "--snapshot", point])
+            }
+            _ => panic!("{line}"),
+        };
+        verify(&cluster.attach(1, &copy), seed, size);
+    }
+}
+
+/// Starts these nodes, and waits until each has the newest format and the entry that n3 has missed.
+fn open(cluster: &mut Cluster, nodes: &[usize]) {
+    cluster.come_back(nodes);
+    for &node in nodes {
+        cluster.wait(node, "the state is whole", |status| {
+            let has = |kind: &str, name: &str| each(&status[kind]).any(|one| one["name"] == name);
+            status["format"] == FORMAT && has("volumes", "late") && has("vms", "web")
+        });
+    }
+    cluster.wait(1, "the disks are open", |status| {
+        each(&status["disks"]).filter(|disk| disk["state"] == "online").count() >= nodes.len()
+    });
+}
+
+fn check_standalone_node(cluster: &Cluster) {
+    let path = |name: &str| cluster.str(&format!("alone/{name}"));
+    let node = Node::start(&["--state", &path("state"), "--disk", &path("a.img"), "--disk", &path("b.img")]);
+    node.run(&["volume", "attach", "v", "--socket", &path("v.sock")]);
+    verify(&path("v.sock"), "1", "16K");
+}
+
+fn with_all_nodes(release: &str) {
+    let Some(mut cluster) = unpack(release) else { return };
+    check_standalone_node(&cluster);
+    open(&mut cluster, &ALL);
+    cluster.wait_whole(1);
+    check_contents(&cluster);
+    if each(&cluster.status(1)["vms"]).any(|vm| vm["name"] == "firmware") {
+        cluster.run(1, &words("vm start firmware"));
+        cluster.run(1, &words("vm kill firmware"));
+    }
+    cluster.end();
+}
+
+fn without_a_node(release: &str) {
+    let Some(mut cluster) = unpack(release) else { return };
+    cluster.launch(1);
+    cluster.launch(3);
+    // The last release has a format in which nodes serve, and keeps it until the lost node is removed.
+    if !release.contains("0.5.0") {
+        let disks = |cluster: &Cluster| [1, 3].map(|node| blake3::hash(&fs::read(cluster.disk(node)).unwrap()));
+        let before = disks(&cluster);
+        wait("the node says whom it waits for", || {
+            let log = cluster.log(1);
+            log.lines().any(|line| line.contains("--upgrade-without n2") && !line.contains("n3")).then_some(())
+        });
+        assert_eq!(disks(&cluster), before, "a node that waits has changed its disk");
+        cluster.kill(3);
+        cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", "n2"));
+        cluster.launch(3);
+    }
+    wait("the two nodes serve", || {
+        let status = cluster.try_status(1)?;
+        (each(&status["disks"]).filter(|disk| disk["state"] == "online").count() >= 2).then_some(())
+    });
+    check_contents(&cluster);
+    open(&mut cluster, &[2]);
+    cluster.wait_whole(1);
+}
+
+fn rescued(release: &str) {
+    let Some(mut cluster) = unpack(release) else { return };
+    cluster.lose(&ALL);
+    cluster.rescue_all(&cluster.str("key"));
+    cluster.come_back(&ALL);
+    check_contents(&cluster);
+}
+
+macro_rules! fixtures {
+    ($($module:ident = $release:literal: $($test:ident),+;)+) => {$(
+        mod $module {$(
+            #[test]
+            fn $test() {
+                super::$test($release);
+            }
+        )+}
+    )+};
+}
+
+fixtures! {
+    release_1 = "0.1.0": with_all_nodes, without_a_node;
+    release_1_raised_by_5 = "0.1.0-raised-by-0.5.0": with_all_nodes, without_a_node;
+    release_2 = "0.2.0": with_all_nodes, without_a_node;
+    release_3 = "0.3.0": with_all_nodes, without_a_node;
+    release_4 = "0.4.0": with_all_nodes, without_a_node, rescued;
+    release_5 = "0.5.0": with_all_nodes, without_a_node, rescued;
+}

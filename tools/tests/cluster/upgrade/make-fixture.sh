@@ -1,0 +1,151 @@
+#!/bin/bash
+# Has a release store all that it can, and packs it as a fixture for fixtures.rs. Run it as root, once for each new release:
+#
+#     make-fixture.sh PROGRAM MINOR_VERSION FIXTURE.tar.xz [LATER_PROGRAM]
+#
+# With a later program, that raises the control format before the nodes are killed. It needs QEMU, OVMF and swtpm.
+# The flags have the spellings that all releases up to 0.5.0 accept.
+set -euo pipefail
+[ $$ = 1 ] || exec unshare --mount --net --pid --fork --mount-proc "$0" "$@"
+program=$(realpath "$1") minor=$2 fixture=$(realpath "$3") later=${4:+$(realpath "$4")}
+mount -t tmpfs tmpfs /mnt
+cd /mnt
+ip link set lo up
+for n in 1 2 3 4; do ip address add 10.77.0.$n/32 dev lo; done
+export UNIBODY_NODE=/mnt/n1
+
+u() { "$program" "$@"; }
+since() { [ "$minor" -ge "$1" ]; }
+retry() {
+    for _ in $(seq 240); do
+        if "$@" >/dev/null 2>error; then return; fi
+        sleep 0.5
+    done
+    cat error >&2
+    return 1
+}
+says() { u status --json | tr -d ' \n' | grep -qE "$1"; }
+is_whole() { ! says '"state":"(degraded|healing|opening|attaching|unavailable)' && says '"state":"healthy"'; }
+
+# Starts a node or a server in the background, and waits until it is ready.
+start() {
+    local name=$1
+    shift
+    "$program" "$@" >"$name.out" 2>>"$name.log" &
+    echo $! >"$name.pid"
+    retry grep -q ready "$name.out"
+}
+
+# Writes blocks that `bench --verify-only` knows by their seed.
+fill() { u bench "$1" --fill --seed "$2" --bs 4K --size "${3:-16K}" >/dev/null; }
+fill_volume() {
+    retry u volume attach "$1" --on "${on:-n1}"
+    fill "$(u volume attach "$1" --on "${on:-n1}")" "$2" "${3:-16K}"
+}
+
+# `contents` lists what the test has to find: the kind, the name, the seed and the size.
+expect() { echo "$1 $2 $3 ${4:-16K}" >>contents; }
+volume() {
+    u volume create "$1" --size 1M --mirror "$3"
+    fill_volume "$1" "$2"
+}
+
+define() {
+    printf 'name = "%s"\nvcpus = 1\nmemory = "64M"\nvmm = "qemu"\n[boot]\nkernel = "/boot/none"\n[[volumes]]\nname = "%s"\n' "$1" "$1" >vm.toml
+    u vm define vm.toml
+}
+
+node() {
+    local n=$1
+    shift
+    u disk format "/mnt/d$n.img" --size 128M --journal 256K
+    start "n$n" node "$@" --dir "/mnt/n$n" --name "n$n" --listen "10.77.0.$n:7400" --disk "/mnt/d$n.img" --cores 0 --memory 1G
+}
+
+standalone_node() {
+    mkdir alone
+    for disk in a b; do u disk format "/mnt/alone/$disk.img" --size 16M --journal 64K; done
+    start alone serve --cores 0 --state /mnt/alone/state --disk /mnt/alone/a.img --disk /mnt/alone/b.img
+    UNIBODY_NODE='' env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket /mnt/v.sock --control alone/state/control.sock
+    fill /mnt/v.sock 1
+    kill -9 "$(cat alone.pid)"
+}
+
+# Another cluster backs up the VM that the first one follows as a standby.
+other_site() {
+    local UNIBODY_NODE=/mnt/n4 on=n4
+    node 4 init
+    retry says '"state":"online"'
+    volume far 10 1
+    define far
+    retry u backup run far --to /mnt/repository --password-file password
+    kill -9 "$(cat n4.pid)"
+    rm -r n4 d4.img
+}
+
+standalone_node
+node 1 init
+for n in 2 3; do node $n join "$(u node token --dir n1)"; done
+retry says '("state":"online".*){3}'
+retry says '("role":"voter".*){2}'
+volume web 1 2
+define web
+volume busy 2 3
+expect volume busy 2
+if since 2; then
+    echo secret >password
+    u backup connect --to /mnt/repository --password-file password
+    u backup run web
+    expect backup web 1
+    u snapshot take web before
+    expect snapshot web 1
+    fill_volume web 3
+    u volume clone web clone
+    expect volume clone 3
+    fill_volume web 4
+    expect volume web 4
+    u network create lab
+    u snapshot schedule web --daily 2
+else
+    expect volume web 1
+fi
+if since 3; then
+    u volume create coded --size 8M --code 2+1 --cold-after 1 --stripe-unit 64K --stripe-width 2
+    fill_volume coded 5 128K
+    retry says '"coded":[1-9]'
+    expect volume coded 5 128K
+    u volume limit busy --iops 500
+    u user add ada --role viewer
+    u token add robot --role viewer
+fi
+if since 4; then
+    u cluster recovery-key >key
+    other_site
+    u standby follow far --from /mnt/repository --password-file password
+    u standby sync far
+    expect standby far 10
+    u vm create firmware --disk 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --no-cloud-init
+    sleep 20
+    u vm kill firmware
+fi
+retry is_whole
+if [ -n "$later" ]; then
+    program=$later
+    for n in 1 2 3; do
+        kill "$(cat n$n.pid)"
+        wait "$(cat n$n.pid)" || true
+        start "n$n" node run --dir "/mnt/n$n"
+    done
+    retry says '"format":27'
+    retry is_whole
+fi
+
+# The nodes die under load, and the log of n3 lacks the last entries.
+"$program" bench "$(u volume attach busy --on n1)" --rw randwrite --bs 4K --offset 65536 --size 16K --rate 5 --runtime 600 >/dev/null 2>&1 &
+sleep 2
+kill -STOP "$(cat n3.pid)"
+retry u volume create late --size 1M --mirror 1
+kill -9 -1
+sleep 1
+rm -rf n?/vms n?/volumes ./*.pid ./*.out ./*.log error vm.toml
+tar --create --sparse --sort=name --warning=no-file-ignored . | xz -9e >"$fixture"
