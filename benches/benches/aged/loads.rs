@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use unibody_harness::figures::{range, ratio};
-use unibody_harness::{Job, JobReport, Vitastor};
+use unibody_harness::{JobReport, Vitastor};
 
 use crate::args::Args;
 use crate::site::{AGED, FRESH, SPREAD, Site};
@@ -15,7 +15,6 @@ use crate::work::{WORKS, Work};
 
 /// A node narrows the queues of busy volumes for 3 s after the last request of a quiet one.
 const NEIGHBOUR_FORGOTTEN: Duration = Duration::from_millis(3500);
-
 
 /// The tables. A column is a series of samples, or the ratio of two.
 const TABLES: [&[(&str, &str, &str)]; 3] = [
@@ -49,7 +48,6 @@ const TABLES: [&[(&str, &str, &str)]; 3] = [
         ("to Vitastor", "CPU sleeping aged", "CPU Vitastor aged"),
     ],
 ];
-
 
 /// Runs `work`. Also returns its seconds, and those for which all cores together were working meanwhile.
 fn with_cpu<T>(work: impl FnOnce() -> T) -> (T, f64, f64) {

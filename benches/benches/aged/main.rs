@@ -18,10 +18,9 @@ use loads::Contenders;
 use month::{Backup, Guest};
 use site::{AGED, FRESH, Site};
 use unibody_harness::figures::{range, ratio};
-use unibody_harness::{Cost, Job, Metered, Place, Plan, Upkeep, Vitastor};
+use unibody_harness::{Cost, Job, Upkeep, Vitastor};
 
 const OTHER: &str = "the other program";
-
 
 /// Prints the samples of our site beside those of each peer, and of the other site.
 fn print_rows(what: &str, sites: impl IntoIterator<Item = Vec<f64>>, peers: &[(&str, Vec<f64>)]) {

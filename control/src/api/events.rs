@@ -76,6 +76,8 @@ pub(super) async fn events(State(api): State<Api>, uri: Uri) -> Reply<Vec<EventR
             }
         }
     }
+    // A node that lags would leave out the newest events.
+    api.view().await;
     let mut views = api.cluster.views();
     let has_new = views.wait_for(|view| view.state.last_event() > after);
     // Without a new event, the answer is empty.

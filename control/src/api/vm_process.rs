@@ -18,9 +18,7 @@ use unibody_state::{Command, DefinitionDigest, FORMAT_WITH_SAFE_DEFAULTS, Refuse
 use unibody_vmm_adapter::VmmError;
 
 use super::extract::{JsonBody, OptionalBody, Path};
-use super::vms::{
-     check_protection, check_rights, check_seconds, check_vmm, extend_schedule, stop,
-};
+use super::vms::{check_protection, check_rights, check_seconds, check_vmm, extend_schedule, stop};
 use super::{Api, Done, Reply};
 use crate::access::Identity;
 use crate::cluster::handle::propose::check_format;

@@ -13,7 +13,7 @@ use unibody_vmm_adapter::{Feature, VmSpec};
 
 use super::extract::{JsonAsSent, JsonBody, Making, Path};
 use super::vm_process::eject;
-use super::vms::{ check_protection, check_rights, define, extend_schedule, replaces};
+use super::vms::{check_protection, check_rights, define, extend_schedule, replaces};
 use super::volumes::create_volume;
 use super::{Api, Done};
 use crate::access::{Credential, Identity};

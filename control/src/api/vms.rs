@@ -12,7 +12,6 @@ use unibody_client::vms::{Renaming, RestoreStep};
 use unibody_state::{
     Applied, Command, DefineVm, DefinitionDigest, EventKind, Keep, Link, Named, NicSpec, Publish, Refused,
     Replaces, Retained, Role, Schedule, SnapshotCommand, State as Control, Vm, VmCommand, VmLimit, VmOptions,
-    
 };
 use unibody_vmm_adapter::{Feature, VmmError};
 

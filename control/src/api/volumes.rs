@@ -26,11 +26,7 @@ const PLAN_ATTEMPTS_MAX: u32 = 5;
 #[utoipa::path(post, path = "/v1/volumes", request_body = NewVolume, responses((status = 204)))]
 pub(super) async fn create_volume(Making(api): Making, JsonBody(new): JsonBody<NewVolume>) -> Done {
     for attempt in 1.. {
-        let (view, _) = if new.layout.is_empty() {
-            api.view().await
-        } else {
-            api.view().await
-        };
+        let (view, _) = api.view().await;
         let state = &*view.state;
         let near = find_optional(state, new.near.as_deref())?;
         let stripe_width = new.stripe_width.unwrap_or_else(|| planner::default_width(state));

@@ -60,7 +60,7 @@ async fn review(handle: &ClusterHandle, location: &str, Polled { listing, receip
     let site = Site::of(state, |name| {
         [true, false].iter().any(|vm| tracked.contains(&(name, *vm)))
     });
-    let (mut trees, home) = (BTreeMap::<_, Vec<_>>::new(), site.fresh(random(), 0).home);
+    let (mut trees, maker) = (BTreeMap::<_, Vec<_>>::new(), site.fresh(random(), 0).maker);
     for backup in listing {
         trees.entry(&backup.ancestry.subject).or_default().push(backup);
     }
@@ -74,7 +74,7 @@ async fn review(handle: &ClusterHandle, location: &str, Polled { listing, receip
             subject.findings(location),
         );
         let fresh = Fresh {
-            home: home.clone(),
+            maker: maker.clone(),
             ..site.fresh(random(), now())
         };
         let mut own = tree.own(&site, subject, None, &fresh);

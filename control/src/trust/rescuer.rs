@@ -40,9 +40,7 @@ impl Rescuer {
             .await
             .map_err(|_| Unmet::Node)?;
         match timeout(HANDSHAKE_MAX, channel.receive()).await {
-            Ok(Ok(Message::Rescue(proof))) if channel.is_proven(&self.key, &proof) => {
-                Ok(channel.stream)
-            }
+            Ok(Ok(Message::Rescue(proof))) if channel.is_proven(&self.key, &proof) => Ok(channel.stream),
             Ok(Ok(Message::Rescue(_))) => Err(Unmet::OtherKey),
             _ => Err(Unmet::Node),
         }

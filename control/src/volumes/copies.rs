@@ -7,11 +7,9 @@ use unibody_client::layout::LayoutChange;
 use unibody_client::replicas::{Copies, LimitChange, Rates};
 use unibody_dataplane::ids::VolumeId;
 use unibody_state::planner::copies::plan;
-use unibody_state::{
-    Command, Disk, LayoutCommand, MIRROR_MAX, Named, Refused, State, Volume, 
-};
+use unibody_state::{Command, Disk, LayoutCommand, MIRROR_MAX, Named, Refused, State, Volume};
 
-use crate::volumes::layout::{ resolve};
+use crate::volumes::layout::resolve;
 use crate::volumes::{AnyNode, Failed};
 
 /// The volumes of the VM with this name, or the volume.

@@ -1,7 +1,7 @@
 //! Exports the recovery key. The ledgers change to a new key only when its export is not held, since the earlier one is useless then.
 
 use unibody_client::recovery::{ExportedKey, KeyExport};
-use unibody_state::{Command, KeyCommand, Recovery, RecoveryCommand, Refused, Secret, State, };
+use unibody_state::{Command, KeyCommand, Recovery, RecoveryCommand, Refused, Secret, State};
 
 use super::{AnyNode, Failed};
 use crate::ledger::RecoveryKey;

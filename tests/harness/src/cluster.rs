@@ -64,11 +64,17 @@ impl Plan {
     }
 
     /// A cluster of so many nodes whose directories and disks are in the place already. None runs.
-pub fn stopped(self, nodes: usize) -> Cluster {
-Cluster { plan: self, nodes: (0..nodes).map(|_| None).collect(), stopped: None, clients: Mutex::default(), environment: Vec::new() }
-}
+    pub fn stopped(self, nodes: usize) -> Cluster {
+        Cluster {
+            plan: self,
+            nodes: (0..nodes).map(|_| None).collect(),
+            stopped: None,
+            clients: Mutex::default(),
+            environment: Vec::new(),
+        }
+    }
 
-/// Starts the nodes and waits until the cluster is ready. The first `disks` nodes have a disk.
+    /// Starts the nodes and waits until the cluster is ready. The first `disks` nodes have a disk.
     pub fn start(self, nodes: usize, disks: usize) -> Cluster {
         let mut cluster = self.stopped(0);
         (1..=nodes).for_each(|node| cluster.join(node, node <= disks));
@@ -455,12 +461,12 @@ impl Cluster {
 
     /// Starts a node again without waiting, for a node that may be cut off or refused.
     pub fn launch(&mut self, node: usize) {
-self.launch_with(node, &program_path());
-}
+        self.launch_with(node, &program_path());
+    }
 
-/// The same with another program.
-pub fn launch_with(&mut self, node: usize, program: &Path) {
-let mut command = self.daemon(node, program);
+    /// The same with another program.
+    pub fn launch_with(&mut self, node: usize, program: &Path) {
+        let mut command = self.daemon(node, program);
         command
             .args(["run", "--dir", &self.home(node)])
             .stdout(Stdio::null());

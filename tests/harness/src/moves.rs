@@ -43,7 +43,7 @@ fn may_show(printed: &str, logged: &str) -> bool {
 
 /// The numbers of the rounds in a serial log. Each must follow the last one, or be the first of a boot.
 fn rounds(log: &str) -> Result<Vec<u32>, String> {
-    let mut all = Vec::new();
+    let mut all: Vec<u32> = Vec::new();
     for line in log.rsplit_once('\n').unwrap_or_default().0.lines() {
         if let [.., word, number] = Vec::from_iter(line.split_whitespace())[..]
             && may_show("round", word)

@@ -7,12 +7,14 @@
 //! * Every decision record is in the index, and every dependency in `docs/dependencies.md`.
 //! * The code that the simulators run uses no clock, lock, thread, file or random number itself.
 //! * No modules import each other in a circle (`circles`).
+//! * Only the rules of the control state ask for a format in which no node serves (`formats`).
 //! * No file names a directory of the machine on which it was written.
 //!
 //! Each lint is a function that takes text and returns what is wrong. Its test also runs it on wrong text. The lints do not
 //! parse Rust (they find a definition by its keyword), and do not use git, so that they also work without its history.
 
 mod circles;
+mod formats;
 mod vmms;
 
 use std::collections::BTreeSet;

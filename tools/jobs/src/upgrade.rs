@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::de::DeserializeOwned;
 use unibody_client::Client;
-use unibody_client::api::{ ClusterStatus, DiskSummary, ErrorCode};
+use unibody_client::api::{ClusterStatus, DiskSummary, ErrorCode};
 use unibody_client::local_request::LocalRequest;
 use unibody_client::moves::{Programs, RestartStatus};
 

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use serde_json::json;
-use unibody_client::api::Cause;
 use unibody_client::recovery::KeyExport;
 use unibody_client::text::read_file;
 use unibody_control::ledger::RecoveryKey;

@@ -264,150 +264,150 @@ fn a_guest_whose_memory_changes_in_a_move_fails_the_drill() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
-    let Some((cluster, socket)) = begin() else {
-        return;
-    };
-    let replicas = || {
-        each(&cluster.try_status(1).unwrap()["disks"])
-            .map(|disk| disk["replicas"].clone())
-            .collect::<Vec<_>>()
-    };
-    let placed = replicas();
-    for (arguments, why) in [
-        (&["node", "--volume", "v"][..], "--accept-one-copy"),
-        (&["node", "--victim", "n1"], "run it on another node"),
-        (&["node", "--copies", "3"], "use --back"),
-        (&["power"], "add --demo"),
-    ] {
-        let (status, refusal) = certify(drill(&cluster, arguments));
+    #[test]
+    fn a_drill_touches_only_its_volumes_and_leaves_nothing_behind() {
+        let Some((cluster, socket)) = begin() else {
+            return;
+        };
+        let replicas = || {
+            each(&cluster.try_status(1).unwrap()["disks"])
+                .map(|disk| disk["replicas"].clone())
+                .collect::<Vec<_>>()
+        };
+        let placed = replicas();
+        for (arguments, why) in [
+            (&["node", "--volume", "v"][..], "--accept-one-copy"),
+            (&["node", "--victim", "n1"], "run it on another node"),
+            (&["node", "--copies", "3"], "use --back"),
+            (&["power"], "add --demo"),
+        ] {
+            let (status, refusal) = certify(drill(&cluster, arguments));
+            assert!(
+                status == 2 && refusal["error"].as_str().unwrap().contains(why),
+                "{refusal}"
+            );
+        }
+        let (status, certificate) = certify(drill(&cluster, &["disk"]));
+        assert_holds(&certificate);
+        assert!(status == 0 && certificate["rebuild"]["bound"]["seconds"].as_f64() > Some(0.0));
+        let counters = cluster.volume().unwrap()["counters"].clone();
+        assert_eq!(counters["bytes_synced"], 0, "v took no part");
+        let forecast = &certificate["forecast"];
+        let is_of_v = forecast["bytes"]
+            .as_u64()
+            .is_some_and(|bytes| (1 << 20..=8 << 20).contains(&bytes));
         assert!(
-            status == 2 && refusal["error"].as_str().unwrap().contains(why),
-            "{refusal}"
+            is_of_v && forecast["wait_s"].as_u64() > Some(0) && forecast["seconds"].as_f64() > Some(0.0),
+            "{forecast}"
+        );
+        let sum = |what: &str| {
+            each(&certificate["shares"])
+                .map(|share| share[what].as_u64().unwrap())
+                .sum::<u64>()
+        };
+        assert!(
+            sum("read") >= 32 << 20 && sum("written") >= 32 << 20,
+            "{}",
+            certificate["shares"]
+        );
+
+        let (status, certificate) = certify(drill(
+            &cluster,
+            &["network", "--volume", "v", "--accept-one-copy", "--back", "1"],
+        ));
+        assert_holds(&certificate);
+        assert_eq!((status, certificate["hashes"].as_array().unwrap().len()), (0, 4));
+        wait_until_as_before(&cluster);
+        assert_eq!(replicas(), placed);
+        stamps(&socket, "--verify-only", "1", "8M");
+        cluster.end();
+    }
+
+    #[test]
+    fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_cluster() {
+        let Some((mut cluster, socket)) = begin() else {
+            return;
+        };
+        let arguments = [
+            "node",
+            "--victim",
+            "n2",
+            "--volume",
+            "v",
+            "--accept-one-copy",
+            "--back",
+            "600",
+        ];
+        let mut killed = run_until(drill(&cluster, &arguments), "is noticed");
+        let (status, refusal) = certify(drill(&cluster, &["disk"]));
+        assert_eq!(status, 2, "{refusal}");
+        // These writes miss the victim, which gets them when the drill has ended.
+        stamps(&socket, "--fill", "2", "8M");
+        killed.kill().unwrap();
+        killed.wait().unwrap();
+        wait_until_as_before(&cluster);
+        assert!(cluster.volume().unwrap()["counters"]["bytes_synced"].as_u64() > Some(0));
+
+        let running = run_until(drill(&cluster, &arguments), "is noticed");
+        cluster.kill(3);
+        let output = running.wait_with_output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            output.status.code() == Some(3) && text.contains("interrupted: node n3 does not answer"),
+            "{text}"
+        );
+        cluster.launch(3);
+        wait_until_as_before(&cluster);
+        stamps(&socket, "--verify-only", "2", "8M");
+        cluster.end();
+    }
+
+    #[test]
+    fn a_drill_is_ended_by_a_disk_that_fails_and_not_by_one_that_has_just_returned() {
+        let cluster = Cluster::start(3, "512M");
+        let disk = cluster.disk_id(3);
+        cluster.run(3, &["disk", "fail", &disk, "--force"]);
+        wait_until("the leader has a report without the disk", || {
+            cluster.run(1, &["events"]).contains("is out of service")
+        });
+        cluster.run(3, &["disk", "return", &disk]);
+        cluster.wait(1, "the disk is back", |status| {
+            each(&status["disks"]).all(|disk| disk["state"] == "online")
+        });
+        let running = run_until(
+            drill(&cluster, &["node", "--victim=n2", "--back=600", "--copies=3"]),
+            "is noticed",
+        );
+        cluster.run(3, &["disk", "fail", &disk, "--force"]);
+        let text = String::from_utf8(running.wait_with_output().unwrap().stdout).unwrap();
+        assert!(
+            text.contains(&format!("interrupted: disk {disk} has failed too")),
+            "{text}"
         );
     }
-    let (status, certificate) = certify(drill(&cluster, &["disk"]));
-    assert_holds(&certificate);
-    assert!(status == 0 && certificate["rebuild"]["bound"]["seconds"].as_f64() > Some(0.0));
-    let counters = cluster.volume().unwrap()["counters"].clone();
-    assert_eq!(counters["bytes_synced"], 0, "v took no part");
-    let forecast = &certificate["forecast"];
-    let is_of_v = forecast["bytes"]
-        .as_u64()
-        .is_some_and(|bytes| (1 << 20..=8 << 20).contains(&bytes));
-    assert!(
-        is_of_v && forecast["wait_s"].as_u64() > Some(0) && forecast["seconds"].as_f64() > Some(0.0),
-        "{forecast}"
-    );
-    let sum = |what: &str| {
-        each(&certificate["shares"])
-            .map(|share| share[what].as_u64().unwrap())
-            .sum::<u64>()
-    };
-    assert!(
-        sum("read") >= 32 << 20 && sum("written") >= 32 << 20,
-        "{}",
-        certificate["shares"]
-    );
 
-    let (status, certificate) = certify(drill(
-        &cluster,
-        &["network", "--volume", "v", "--accept-one-copy", "--back", "1"],
-    ));
-    assert_holds(&certificate);
-    assert_eq!((status, certificate["hashes"].as_array().unwrap().len()), (0, 4));
-    wait_until_as_before(&cluster);
-    assert_eq!(replicas(), placed);
-    stamps(&socket, "--verify-only", "1", "8M");
-    cluster.end();
-}
-
-#[test]
-fn a_drill_whose_program_is_killed_or_that_meets_a_real_failure_is_ended_by_the_cluster() {
-    let Some((mut cluster, socket)) = begin() else {
-        return;
-    };
-    let arguments = [
-        "node",
-        "--victim",
-        "n2",
-        "--volume",
-        "v",
-        "--accept-one-copy",
-        "--back",
-        "600",
-    ];
-    let mut killed = run_until(drill(&cluster, &arguments), "is noticed");
-    let (status, refusal) = certify(drill(&cluster, &["disk"]));
-    assert_eq!(status, 2, "{refusal}");
-    // These writes miss the victim, which gets them when the drill has ended.
-    stamps(&socket, "--fill", "2", "8M");
-    killed.kill().unwrap();
-    killed.wait().unwrap();
-    wait_until_as_before(&cluster);
-    assert!(cluster.volume().unwrap()["counters"]["bytes_synced"].as_u64() > Some(0));
-
-    let running = run_until(drill(&cluster, &arguments), "is noticed");
-    cluster.kill(3);
-    let output = running.wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.code() == Some(3) && text.contains("interrupted: node n3 does not answer"),
-        "{text}"
-    );
-    cluster.launch(3);
-    wait_until_as_before(&cluster);
-    stamps(&socket, "--verify-only", "2", "8M");
-    cluster.end();
-}
-
-#[test]
-fn a_drill_is_ended_by_a_disk_that_fails_and_not_by_one_that_has_just_returned() {
-    let cluster = Cluster::start(3, "512M");
-    let disk = cluster.disk_id(3);
-    cluster.run(3, &["disk", "fail", &disk, "--force"]);
-    wait_until("the leader has a report without the disk", || {
-        cluster.run(1, &["events"]).contains("is out of service")
-    });
-    cluster.run(3, &["disk", "return", &disk]);
-    cluster.wait(1, "the disk is back", |status| {
-        each(&status["disks"]).all(|disk| disk["state"] == "online")
-    });
-    let running = run_until(
-        drill(&cluster, &["node", "--victim=n2", "--back=600", "--copies=3"]),
-        "is noticed",
-    );
-    cluster.run(3, &["disk", "fail", &disk, "--force"]);
-    let text = String::from_utf8(running.wait_with_output().unwrap().stdout).unwrap();
-    assert!(
-        text.contains(&format!("interrupted: disk {disk} has failed too")),
-        "{text}"
-    );
-}
-
-#[test]
-fn real_failures_are_certified_on_a_cluster_of_the_drills_own() {
-    for arguments in [
-        &["disk", "--idle"][..],
-        &["node"],
-        &["power", "--back", "1"],
-        &["network"],
-    ] {
-        let (status, certificate) = demo(arguments);
-        assert_holds(&certificate);
-        assert_eq!(status, 0);
+    #[test]
+    fn real_failures_are_certified_on_a_cluster_of_the_drills_own() {
+        for arguments in [
+            &["disk", "--idle"][..],
+            &["node"],
+            &["power", "--back", "1"],
+            &["network"],
+        ] {
+            let (status, certificate) = demo(arguments);
+            assert_holds(&certificate);
+            assert_eq!(status, 0);
+        }
     }
-}
 
-#[test]
-fn the_certificate_of_a_coded_volume_proves_its_parity() {
-    let (status, certificate) = demo(&["node", "--code", "2+1"]);
-    let verdicts = verdicts(&certificate);
-    assert!(
-        status == 0 && verdicts.contains(&"parity holds".into()),
-        "{verdicts:?} {}",
-        certificate["interrupted"]
-    );
-}
+    #[test]
+    fn the_certificate_of_a_coded_volume_proves_its_parity() {
+        let (status, certificate) = demo(&["node", "--code", "2+1"]);
+        let verdicts = verdicts(&certificate);
+        assert!(
+            status == 0 && verdicts.contains(&"parity holds".into()),
+            "{verdicts:?} {}",
+            certificate["interrupted"]
+        );
+    }
 }

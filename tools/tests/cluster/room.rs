@@ -132,59 +132,59 @@ fn work_goes_on_while_the_default_code_or_class_is_impossible() {
 mod slow {
     use super::*;
 
-#[test]
-fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
-    let cluster = node_with(&[("8M", "ssd"), ("8M", "ssd"), ("64M", "hdd"), ("64M", "hdd")]);
-    image(&cluster, "thin.raw", 1, 70);
-    image(&cluster, "some.raw", 8, 0);
-    image(&cluster, "huge.raw", 70, 0);
-    says(
-        &cluster,
-        "volume create thin --from thin.raw",
-        true,
-        "on disks of class ssd",
-    );
-    says(
-        &cluster,
-        "volume create v --from some.raw",
-        true,
-        "so it gets class hdd",
-    );
-    says(&cluster, "backup create v", true, "");
-    says(
-        &cluster,
-        "backup restore v --name restored",
-        true,
-        "so it gets class hdd",
-    );
-    let token = cluster.run(1, &words("token create t --role admin"));
-    let far = |line: &str| {
-        let mut command = program();
-        command.args(words(line)).current_dir(cluster.str(""));
-        command
-            .env("UNIBODY_API", cluster.address(1))
-            .env("UNIBODY_TOKEN", token.trim());
-        String::from_utf8(command.output().unwrap().stderr).unwrap()
-    };
-    let said = far("volume create uploaded --from some.raw") + &far("volume create x --from huge.raw");
-    assert!(
-        said.contains("so it gets class hdd") && said.contains("the upload has 70"),
-        "{said}"
-    );
-    for line in [
-        "volume create x --from huge.raw",
-        "vm create x --image some.raw --class ssd --no-start --password=password",
-        "backup restore v --name x --class ssd",
-    ] {
-        says(&cluster, line, false, "not enough space: volume x gets at least");
+    #[test]
+    fn data_goes_to_a_class_with_room_or_is_refused_before_the_copy() {
+        let cluster = node_with(&[("8M", "ssd"), ("8M", "ssd"), ("64M", "hdd"), ("64M", "hdd")]);
+        image(&cluster, "thin.raw", 1, 70);
+        image(&cluster, "some.raw", 8, 0);
+        image(&cluster, "huge.raw", 70, 0);
+        says(
+            &cluster,
+            "volume create thin --from thin.raw",
+            true,
+            "on disks of class ssd",
+        );
+        says(
+            &cluster,
+            "volume create v --from some.raw",
+            true,
+            "so it gets class hdd",
+        );
+        says(&cluster, "backup create v", true, "");
+        says(
+            &cluster,
+            "backup restore v --name restored",
+            true,
+            "so it gets class hdd",
+        );
+        let token = cluster.run(1, &words("token create t --role admin"));
+        let far = |line: &str| {
+            let mut command = program();
+            command.args(words(line)).current_dir(cluster.str(""));
+            command
+                .env("UNIBODY_API", cluster.address(1))
+                .env("UNIBODY_TOKEN", token.trim());
+            String::from_utf8(command.output().unwrap().stderr).unwrap()
+        };
+        let said = far("volume create uploaded --from some.raw") + &far("volume create x --from huge.raw");
+        assert!(
+            said.contains("so it gets class hdd") && said.contains("the upload has 70"),
+            "{said}"
+        );
+        for line in [
+            "volume create x --from huge.raw",
+            "vm create x --image some.raw --class ssd --no-start --password=password",
+            "backup restore v --name x --class ssd",
+        ] {
+            says(&cluster, line, false, "not enough space: volume x gets at least");
+        }
+        let mut stream = cluster.command(1, &words("volume create x --from - --format raw --size 70M"));
+        let said = stream
+            .stdin(File::open(cluster.str("huge.raw")).unwrap())
+            .output()
+            .unwrap()
+            .stderr;
+        assert!(String::from_utf8_lossy(&said).contains("became full"));
+        assert_eq!(each(&cluster.status(1)["volumes"]).len(), 4);
     }
-    let mut stream = cluster.command(1, &words("volume create x --from - --format raw --size 70M"));
-    let said = stream
-        .stdin(File::open(cluster.str("huge.raw")).unwrap())
-        .output()
-        .unwrap()
-        .stderr;
-    assert!(String::from_utf8_lossy(&said).contains("became full"));
-    assert_eq!(each(&cluster.status(1)["volumes"]).len(), 4);
-}
 }

@@ -265,89 +265,93 @@ fn a_plain_disk_that_was_removed_does_not_return_among_encrypted_ones() {
 mod slow {
     use super::*;
 
-#[test]
-fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
-    let is_in_kernel = run(Command::new("modprobe").arg("wireguard")).is_ok();
-    let mut tools = tool("tcpdump", "tcpdump").and(tool("wg", "wireguard-tools"));
-    if !is_in_kernel {
-        tools = tools.and(tool("wireguard-go", "wireguard-go"));
-    }
-    let Some(net) = tools.map_err(skip).ok().and_then(|_| machines(2)) else {
-        return;
-    };
-    let mut cluster = Plan::on(net).start(2, 0);
-    slow_failover(&cluster);
-    cluster.run(1, &words("network create lab --subnet 192.168.77.0/24"));
-    cluster.allow_plain_tunnel("lab");
-    let [a, b] = [(1, "a"), (2, "b")].map(|(node, name)| {
-        define(&cluster, name, "networks = [{ network = 'lab' }]");
-        FakeGuest::start(&cluster, node, name, None)
-    });
-    let talk = || {
-        wait_until("the guests meet", || passes(&a.udp(0), &b.udp(0)));
-        a.udp(0).send_to(&MARKER, (&*b.address, 9)).unwrap();
-    };
-    talk();
-    assert!(is_in_kernel || shows_marker(&cluster, talk) && unprotected(&cluster).contains("tunnels"));
+    #[test]
+    fn guests_keep_to_their_addresses_and_their_tunnels_become_encrypted() {
+        let is_in_kernel = run(Command::new("modprobe").arg("wireguard")).is_ok();
+        let mut tools = tool("tcpdump", "tcpdump").and(tool("wg", "wireguard-tools"));
+        if !is_in_kernel {
+            tools = tools.and(tool("wireguard-go", "wireguard-go"));
+        }
+        let Some(net) = tools.map_err(skip).ok().and_then(|_| machines(2)) else {
+            return;
+        };
+        let mut cluster = Plan::on(net).start(2, 0);
+        slow_failover(&cluster);
+        cluster.run(1, &words("network create lab --subnet 192.168.77.0/24"));
+        cluster.allow_plain_tunnel("lab");
+        let [a, b] = [(1, "a"), (2, "b")].map(|(node, name)| {
+            define(&cluster, name, "networks = [{ network = 'lab' }]");
+            FakeGuest::start(&cluster, node, name, None)
+        });
+        let talk = || {
+            wait_until("the guests meet", || passes(&a.udp(0), &b.udp(0)));
+            a.udp(0).send_to(&MARKER, (&*b.address, 9)).unwrap();
+        };
+        talk();
+        assert!(is_in_kernel || shows_marker(&cluster, talk) && unprotected(&cluster).contains("tunnels"));
 
-    must(&a.space, "ip address add 192.168.77.200/32 dev eth0");
-    let poses = || passes(&udp(&a.space, "192.168.77.200", 0), &b.udp(0));
-    assert!(!poses());
-    // The emulated machine is too slow for a move.
-    if !is_in_kernel {
-        define(&cluster, "c", "networks = [{ network = 'lab' }]");
-        cluster.start_vm(1, "c").unwrap();
-        cluster.move_vm("c", 2);
-        let chain = format!("chain {}", super::super::fake_guest::tap(&cluster, 2, "c").unwrap());
+        must(&a.space, "ip address add 192.168.77.200/32 dev eth0");
+        let poses = || passes(&udp(&a.space, "192.168.77.200", 0), &b.udp(0));
+        assert!(!poses());
+        // The emulated machine is too slow for a move.
+        if !is_in_kernel {
+            define(&cluster, "c", "networks = [{ network = 'lab' }]");
+            cluster.start_vm(1, "c").unwrap();
+            cluster.move_vm("c", 2);
+            let chain = format!(
+                "chain {}",
+                super::super::fake_guest::tap(&cluster, 2, "c").unwrap()
+            );
+            assert!(
+                must(&cluster.space(2), "nft list ruleset").contains(&chain),
+                "a move should keep the binding"
+            );
+        }
+        cluster.run(1, &words("network set lab --strict off"));
+        wait_until("a guest may route", poses);
+        assert!(unprotected(&cluster).contains("each other in lab"));
+
+        if !is_in_kernel {
+            cluster.environment.push(("PATH", path_with_wireguard(&cluster)));
+        }
+        for node in 1..=2 {
+            cluster.kill(node);
+            cluster.restart(node);
+        }
+        let keys = || {
+            [1, 2].map(|node| {
+                let devices = must(&cluster.space(node), "ls /sys/class/net");
+                let device = devices.lines().find(|name| name.starts_with("ubrw"))?;
+                Some(must(&cluster.space(node), &format!("wg show {device} peers")))
+                    .filter(|key| !key.is_empty())
+            })
+        };
+        wait_until("both machines have keys", || keys().iter().all(Option::is_some));
+        assert!(!shows_marker(&cluster, talk) && !unprotected(&cluster).contains("tunnels"));
+        let before = keys();
+        cluster.run(1, &["cluster", "rotate"]);
+        wait_until("the keys are new", || {
+            keys().iter().all(|key| !before.contains(key))
+        });
+        assert!(!shows_marker(&cluster, talk));
+        if !is_in_kernel {
+            tcp_fits_the_tunnel(&a, &b);
+            another_port_has_a_tunnel_too(&cluster);
+        }
+        assert!(!has_notice(&cluster, 1, "failed"));
+        (1..=2).for_each(|node| cluster.kill(node));
+        assert!(!shows_marker(&cluster, talk), "the tunnel should need no node");
+        let devices = must(&cluster.space(1), "ls /sys/class/net");
+        for device in devices.lines().filter(|name| name.starts_with("ubrw")) {
+            must(&cluster.space(1), &format!("ip link set dev {device} down"));
+        }
+        must(
+            &cluster.space(1),
+            &format!("ip route add default via {}", address(2)),
+        );
         assert!(
-            must(&cluster.space(2), "nft list ruleset").contains(&chain),
-            "a move should keep the binding"
+            !shows_marker(&cluster, || drop(a.udp(0).send_to(&MARKER, (&*b.address, 9)))),
+            "it should take no other route"
         );
     }
-    cluster.run(1, &words("network set lab --strict off"));
-    wait_until("a guest may route", poses);
-    assert!(unprotected(&cluster).contains("each other in lab"));
-
-    if !is_in_kernel {
-        cluster.environment.push(("PATH", path_with_wireguard(&cluster)));
-    }
-    for node in 1..=2 {
-        cluster.kill(node);
-        cluster.restart(node);
-    }
-    let keys = || {
-        [1, 2].map(|node| {
-            let devices = must(&cluster.space(node), "ls /sys/class/net");
-            let device = devices.lines().find(|name| name.starts_with("ubrw"))?;
-            Some(must(&cluster.space(node), &format!("wg show {device} peers"))).filter(|key| !key.is_empty())
-        })
-    };
-    wait_until("both machines have keys", || keys().iter().all(Option::is_some));
-    assert!(!shows_marker(&cluster, talk) && !unprotected(&cluster).contains("tunnels"));
-    let before = keys();
-    cluster.run(1, &["cluster", "rotate"]);
-    wait_until("the keys are new", || {
-        keys().iter().all(|key| !before.contains(key))
-    });
-    assert!(!shows_marker(&cluster, talk));
-    if !is_in_kernel {
-        tcp_fits_the_tunnel(&a, &b);
-        another_port_has_a_tunnel_too(&cluster);
-    }
-    assert!(!has_notice(&cluster, 1, "failed"));
-    (1..=2).for_each(|node| cluster.kill(node));
-    assert!(!shows_marker(&cluster, talk), "the tunnel should need no node");
-    let devices = must(&cluster.space(1), "ls /sys/class/net");
-    for device in devices.lines().filter(|name| name.starts_with("ubrw")) {
-        must(&cluster.space(1), &format!("ip link set dev {device} down"));
-    }
-    must(
-        &cluster.space(1),
-        &format!("ip route add default via {}", address(2)),
-    );
-    assert!(
-        !shows_marker(&cluster, || drop(a.udp(0).send_to(&MARKER, (&*b.address, 9)))),
-        "it should take no other route"
-    );
-}
 }

@@ -109,33 +109,33 @@ fn a_bad_link_between_leader_and_owner_moves_the_lead() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_leader_that_refuses_connections_is_replaced() {
-    if let Some(cluster) = begin_shared(3, 3) {
-        let rule = "iifname eth0 tcp dport 7400 reject with tcp reset";
-        drill(cluster, rule, "check the firewall");
+    #[test]
+    fn a_leader_that_refuses_connections_is_replaced() {
+        if let Some(cluster) = begin_shared(3, 3) {
+            let rule = "iifname eth0 tcp dport 7400 reject with tcp reset";
+            drill(cluster, rule, "check the firewall");
+        }
     }
-}
 
-#[test]
-fn a_node_that_gets_no_large_packets_is_left_out() {
-    if let Some(cluster) = begin_shared(3, 3) {
-        drill(
-            cluster,
-            "iifname eth0 meta length gt 1400 drop",
-            "check that the MTU",
-        );
+    #[test]
+    fn a_node_that_gets_no_large_packets_is_left_out() {
+        if let Some(cluster) = begin_shared(3, 3) {
+            drill(
+                cluster,
+                "iifname eth0 meta length gt 1400 drop",
+                "check that the MTU",
+            );
+        }
     }
-}
 
-#[test]
-fn a_node_that_loses_many_packets_is_left_out() {
-    if let Some(cluster) = begin_shared(3, 3) {
-        drill(
-            cluster,
-            "iifname eth0 numgen random mod 100 lt 35 drop",
-            "the link between",
-        );
+    #[test]
+    fn a_node_that_loses_many_packets_is_left_out() {
+        if let Some(cluster) = begin_shared(3, 3) {
+            drill(
+                cluster,
+                "iifname eth0 numgen random mod 100 lt 35 drop",
+                "the link between",
+            );
+        }
     }
-}
 }

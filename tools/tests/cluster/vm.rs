@@ -41,54 +41,54 @@ fn leave_behind(cluster: &Cluster, serial: &Path) -> usize {
 mod slow {
     use super::*;
 
-#[test]
-fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() {
-    if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
-        return;
+    #[test]
+    fn the_old_process_of_a_moved_vm_ends_when_its_node_reconnects_or_was_removed() {
+        if ![VmmKind::Qemu, VmmKind::CloudHypervisor].into_iter().any(can_run) {
+            return;
+        }
+        let Some(mut cluster) = begin(3, 3) else {
+            return;
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let [kernel, serial, spec] = ["guest", "serial", "web.toml"].map(|name| dir.path().join(name));
+        std::fs::write(&kernel, guest::KERNEL).unwrap();
+        let text = format!(
+            "name = 'web'\nmemory = '64M'\nserial_log = '{}'\n[boot]\nkernel = '{}'\ncmdline = 'live x'\n[[volumes]]\nname = 'v'\n",
+            serial.display(),
+            kernel.display()
+        );
+        std::fs::write(&spec, text).unwrap();
+        cluster.run(1, &["vm", "define", spec.to_str().unwrap()]);
+
+        let to = leave_behind(&cluster, &serial);
+        let runs = cluster.vmm(to, "web");
+        cluster.net().reconnect();
+        wait_until("the old process ends", || cluster.vmm(2, "web").is_none());
+        cluster.wait_until_healthy();
+        assert!(
+            runs.is_some() && cluster.vmm(to, "web") == runs,
+            "the VM on its new node should keep running"
+        );
+
+        cluster.run(1, &["vm", "kill", "web"]);
+        leave_behind(&cluster, &serial);
+        cluster.remove_disk(&cluster.disk_id(2));
+        wait_until("the node can be removed", || {
+            let status = cluster.try_status(1);
+            status.is_some_and(|status| each(&status["disks"]).all(|disk| disk["node"] != "n2"))
+        });
+        cluster.run(1, &["node", "remove", "n2", "--force"]);
+        assert!(
+            cluster.vmm(2, "web").is_some(),
+            "the node can not know yet that it was removed"
+        );
+        cluster.net().reconnect();
+        cluster.wait_end(2);
+        assert!(
+            cluster.vmm(2, "web").is_none(),
+            "the node should end the old process before it ends itself"
+        );
+        cluster.wait_until_healthy();
+        cluster.end();
     }
-    let Some(mut cluster) = begin(3, 3) else {
-        return;
-    };
-    let dir = tempfile::tempdir().unwrap();
-    let [kernel, serial, spec] = ["guest", "serial", "web.toml"].map(|name| dir.path().join(name));
-    std::fs::write(&kernel, guest::KERNEL).unwrap();
-    let text = format!(
-        "name = 'web'\nmemory = '64M'\nserial_log = '{}'\n[boot]\nkernel = '{}'\ncmdline = 'live x'\n[[volumes]]\nname = 'v'\n",
-        serial.display(),
-        kernel.display()
-    );
-    std::fs::write(&spec, text).unwrap();
-    cluster.run(1, &["vm", "define", spec.to_str().unwrap()]);
-
-    let to = leave_behind(&cluster, &serial);
-    let runs = cluster.vmm(to, "web");
-    cluster.net().reconnect();
-    wait_until("the old process ends", || cluster.vmm(2, "web").is_none());
-    cluster.wait_until_healthy();
-    assert!(
-        runs.is_some() && cluster.vmm(to, "web") == runs,
-        "the VM on its new node should keep running"
-    );
-
-    cluster.run(1, &["vm", "kill", "web"]);
-    leave_behind(&cluster, &serial);
-    cluster.remove_disk(&cluster.disk_id(2));
-    wait_until("the node can be removed", || {
-        let status = cluster.try_status(1);
-        status.is_some_and(|status| each(&status["disks"]).all(|disk| disk["node"] != "n2"))
-    });
-    cluster.run(1, &["node", "remove", "n2", "--force"]);
-    assert!(
-        cluster.vmm(2, "web").is_some(),
-        "the node can not know yet that it was removed"
-    );
-    cluster.net().reconnect();
-    cluster.wait_end(2);
-    assert!(
-        cluster.vmm(2, "web").is_none(),
-        "the node should end the old process before it ends itself"
-    );
-    cluster.wait_until_healthy();
-    cluster.end();
-}
 }

@@ -331,66 +331,66 @@ fn the_first_stripes_are_read_and_decoded() {
 mod slow {
     use super::*;
 
-#[test]
-fn one_trim_frees_the_stripes_of_a_clone_where_its_base_has_no_data() {
-    trim_a_clone("", 2 * 65);
-}
+    #[test]
+    fn one_trim_frees_the_stripes_of_a_clone_where_its_base_has_no_data() {
+        trim_a_clone("", 2 * 65);
+    }
 
-#[test]
-fn one_trim_frees_the_stripes_of_a_clone_of_a_coded_base() {
-    trim_a_clone(" --code 2+1 --cold-after 1", 3 * 32 + 2);
-}
+    #[test]
+    fn one_trim_frees_the_stripes_of_a_clone_of_a_coded_base() {
+        trim_a_clone(" --code 2+1 --cold-after 1", 3 * 32 + 2);
+    }
 
-#[test]
-fn snapshots_clones_and_backups_have_the_data_of_stripes() {
-    let scene = Scene::new(&["ssd"; 4]);
-    std::fs::write(scene.place.path("password"), "secret").unwrap();
-    let to = format!(
-        "--repository {} --password-file {}",
-        scene.place.str("repository"),
-        scene.place.str("password")
-    );
-    let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
-    fill(&socket, "1");
-    scene.wait_coded("v", 16);
-    scene.run(&format!("backup create v {to}"));
-    scene.run("snapshot create v old");
-    scene.run("volume clone v w --snapshot old");
-    let clone = scene.make("volume attach w");
-    // What lies beyond the snapshot's data is coded too, and the next backup has to find it there.
-    stamps(&socket, "--fill", "2", "64M");
-    scene.wait_coded("v", 40);
-    scene.run(&format!("backup create v {to}"));
-    let restored = scene.make(&format!(
-        "backup restore v --name x --code 2+1 --cold-after 1 {to}"
-    ));
-    scene.wait_coded("x", 64);
-    let new = scene.place.disk("new.img", "256M");
-    for command in [
-        format!("disk fail {}", scene.disks[0]),
-        format!("disk replace {} {new}", scene.disks[0]),
-        format!("disk fail {}", scene.disks[1]),
-    ] {
-        scene.run(&command);
-        if command.contains("replace") {
-            scene.node.wait("all is rebuilt", |status| {
-                each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
-            });
-        }
-        verify(&clone, "1");
-        for socket in [&socket, &restored] {
-            stamps(socket, "--verify-only", "2", "64M");
+    #[test]
+    fn snapshots_clones_and_backups_have_the_data_of_stripes() {
+        let scene = Scene::new(&["ssd"; 4]);
+        std::fs::write(scene.place.path("password"), "secret").unwrap();
+        let to = format!(
+            "--repository {} --password-file {}",
+            scene.place.str("repository"),
+            scene.place.str("password")
+        );
+        let socket = scene.make("volume create v --size 128M --code 2+1 --cold-after 1");
+        fill(&socket, "1");
+        scene.wait_coded("v", 16);
+        scene.run(&format!("backup create v {to}"));
+        scene.run("snapshot create v old");
+        scene.run("volume clone v w --snapshot old");
+        let clone = scene.make("volume attach w");
+        // What lies beyond the snapshot's data is coded too, and the next backup has to find it there.
+        stamps(&socket, "--fill", "2", "64M");
+        scene.wait_coded("v", 40);
+        scene.run(&format!("backup create v {to}"));
+        let restored = scene.make(&format!(
+            "backup restore v --name x --code 2+1 --cold-after 1 {to}"
+        ));
+        scene.wait_coded("x", 64);
+        let new = scene.place.disk("new.img", "256M");
+        for command in [
+            format!("disk fail {}", scene.disks[0]),
+            format!("disk replace {} {new}", scene.disks[0]),
+            format!("disk fail {}", scene.disks[1]),
+        ] {
+            scene.run(&command);
+            if command.contains("replace") {
+                scene.node.wait("all is rebuilt", |status| {
+                    each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
+                });
+            }
+            verify(&clone, "1");
+            for socket in [&socket, &restored] {
+                stamps(socket, "--verify-only", "2", "64M");
+            }
         }
     }
-}
 
-#[test]
-fn more_is_written_than_mirrors_would_hold() {
-    let scene = Scene::new(&["ssd"; 5]);
-    let socket = scene.make("volume create v --size 1280M --code 4+1");
-    stamps(&socket, "--fill", "1", "768M");
-    stamps(&socket, "--verify-only", "1", "768M");
-    scene.node.wait_until_healthy();
-    scene.end();
-}
+    #[test]
+    fn more_is_written_than_mirrors_would_hold() {
+        let scene = Scene::new(&["ssd"; 5]);
+        let socket = scene.make("volume create v --size 1280M --code 4+1");
+        stamps(&socket, "--fill", "1", "768M");
+        stamps(&socket, "--verify-only", "1", "768M");
+        scene.node.wait_until_healthy();
+        scene.end();
+    }
 }

@@ -534,50 +534,50 @@ fn a_node_starts_without_a_missing_disk_and_uses_it_when_it_returns() {
 mod slow {
     use super::*;
 
-/// A discard has no memory that the hung disk could still use.
-#[test]
-fn a_hanging_disk_does_not_block_discards() {
-    let place = Place::new();
-    let (node, [_, b]) = two_disks(&place);
-    let socket = place.str("v.sock");
-    bench(&socket, "--fill --bs 64K");
-    node.run(&["disk", "fault", &b, "stuck"]);
-    // It is for a single block. The rest of the extent stays, so the device has to write zeros.
-    bench(&socket, "--rw trim --bs 4K --runtime 5");
-    wait_until_leaving(&node);
-    // The disk was not replaced, so the node tries it again.
-    node.refuses(&["disk", "replace", &b, &b], "another path");
-    node.run(&["disk", "fault", &b, "none"]);
-    node.wait_until_healthy();
-    assert_eq!(node.terminate(), Some(0));
-}
+    /// A discard has no memory that the hung disk could still use.
+    #[test]
+    fn a_hanging_disk_does_not_block_discards() {
+        let place = Place::new();
+        let (node, [_, b]) = two_disks(&place);
+        let socket = place.str("v.sock");
+        bench(&socket, "--fill --bs 64K");
+        node.run(&["disk", "fault", &b, "stuck"]);
+        // It is for a single block. The rest of the extent stays, so the device has to write zeros.
+        bench(&socket, "--rw trim --bs 4K --runtime 5");
+        wait_until_leaving(&node);
+        // The disk was not replaced, so the node tries it again.
+        node.refuses(&["disk", "replace", &b, &b], "another path");
+        node.run(&["disk", "fault", &b, "none"]);
+        node.wait_until_healthy();
+        assert_eq!(node.terminate(), Some(0));
+    }
 
-/// Its last I/O does not end, so the node cannot close the disk.
-#[test]
-fn a_disk_that_hangs_forever_can_be_replaced() {
-    let place = Place::new();
-    let (node, [_, b]) = two_disks(&place);
-    let (v, w) = (place.str("v.sock"), place.str("w.sock"));
-    node.run(&["volume", "create", "w", "--size", "64M", "--socket", &w]);
-    fill(&v, "1");
-    fill(&w, "1");
-    node.run(&["disk", "fault", &b, "stuck"]);
-    // The other volume is not used meanwhile, so its owner may not have noticed.
-    fill(&v, "2");
-    wait_until_leaving(&node);
-    node.refuses(&["disk", "replace", &b, &b], "another path");
-    node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
-    node.wait("redundancy is back", |status| {
-        each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
-    });
-    assert_eq!(node.status()["disks"][1]["state"], "leaving");
-    // The disk completes its old requests after all. That changes nothing.
-    node.run(&["disk", "fault", &b, "none"]);
-    node.wait("the disk is released", |status| {
-        status["disks"][1]["state"] == "failed"
-    });
-    verify(&v, "2");
-    verify(&w, "1");
-    assert_eq!(node.terminate(), Some(0));
-}
+    /// Its last I/O does not end, so the node cannot close the disk.
+    #[test]
+    fn a_disk_that_hangs_forever_can_be_replaced() {
+        let place = Place::new();
+        let (node, [_, b]) = two_disks(&place);
+        let (v, w) = (place.str("v.sock"), place.str("w.sock"));
+        node.run(&["volume", "create", "w", "--size", "64M", "--socket", &w]);
+        fill(&v, "1");
+        fill(&w, "1");
+        node.run(&["disk", "fault", &b, "stuck"]);
+        // The other volume is not used meanwhile, so its owner may not have noticed.
+        fill(&v, "2");
+        wait_until_leaving(&node);
+        node.refuses(&["disk", "replace", &b, &b], "another path");
+        node.run(&["disk", "replace", &b, &place.disk("c.img", "256M")]);
+        node.wait("redundancy is back", |status| {
+            each(&status["volumes"]).all(|volume| volume["state"] == "healthy")
+        });
+        assert_eq!(node.status()["disks"][1]["state"], "leaving");
+        // The disk completes its old requests after all. That changes nothing.
+        node.run(&["disk", "fault", &b, "none"]);
+        node.wait("the disk is released", |status| {
+            status["disks"][1]["state"] == "failed"
+        });
+        verify(&v, "2");
+        verify(&w, "1");
+        assert_eq!(node.terminate(), Some(0));
+    }
 }

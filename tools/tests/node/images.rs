@@ -400,73 +400,73 @@ fn only_the_data_of_an_image_needs_space() {
 mod slow {
     use super::*;
 
-/// This test measures the peak resident memory of the command and of each program that it runs. A limit on the address
-/// space would count the unused stacks of `qemu-img`, whose number depends on the load.
-#[test]
-fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
-    const BYTES: u64 = 640 << 20;
-    let place = Place::new();
-    let node = serve(&place, &["mem:2G"], &[]);
-    // On a disk, so many writes would slow down concurrent tests.
-    let files = match rustix::fs::statvfs("/dev/shm") {
-        Ok(memory) if memory.f_bavail * memory.f_frsize > 4 * BYTES => tempfile::tempdir_in("/dev/shm"),
-        _ => tempfile::tempdir(),
-    };
-    let files = files.unwrap();
-    let original = format!("{}/full.raw", files.path().display());
-    let mut file = File::create(&original).unwrap();
-    let mut block = [0x5a; 4096];
-    for number in 0..BYTES / 4096 {
-        block[..8].copy_from_slice(&number.to_le_bytes());
-        file.write_all(&block).unwrap();
+    /// This test measures the peak resident memory of the command and of each program that it runs. A limit on the address
+    /// space would count the unused stacks of `qemu-img`, whose number depends on the load.
+    #[test]
+    fn full_images_of_all_formats_need_less_memory_than_a_tenth_of_their_size() {
+        const BYTES: u64 = 640 << 20;
+        let place = Place::new();
+        let node = serve(&place, &["mem:2G"], &[]);
+        // On a disk, so many writes would slow down concurrent tests.
+        let files = match rustix::fs::statvfs("/dev/shm") {
+            Ok(memory) if memory.f_bavail * memory.f_frsize > 4 * BYTES => tempfile::tempdir_in("/dev/shm"),
+            _ => tempfile::tempdir(),
+        };
+        let files = files.unwrap();
+        let original = format!("{}/full.raw", files.path().display());
+        let mut file = File::create(&original).unwrap();
+        let mut block = [0x5a; 4096];
+        for number in 0..BYTES / 4096 {
+            block[..8].copy_from_slice(&number.to_le_bytes());
+            file.write_all(&block).unwrap();
+        }
+        let (control, socket) = (place.str("state/control.sock"), place.str("v.sock"));
+        let peak = |arguments: &[&str]| {
+            let report = place.str("peak");
+            let spool = format!("TMPDIR={}", files.path().display());
+            let time = [
+                &spool,
+                "time",
+                "-f",
+                "%M",
+                "-o",
+                &report,
+                &unibody_harness::program_path().display().to_string(),
+            ];
+            tool("env", &[&time[..], arguments, &["--control", &control]].concat());
+            let kib: u64 = std::fs::read_to_string(report).unwrap().trim().parse().unwrap();
+            println!("{}: {kib} KiB", arguments.join(" "));
+            kib << 10
+        };
+        // The program's own pages count too, and their number depends on the build and on the page cache.
+        let program = peak(&["volume", "list"]);
+        let measure = |arguments: &[&str]| assert!(peak(arguments) < program + BYTES / 10);
+        tool("zstd", &["-1", &original]);
+        // Each export is compared with the original, and is the next import.
+        let mut image = format!("{original}.zst");
+        for (format, driver) in [
+            ("raw", "raw"),
+            ("qcow2", "qcow2"),
+            ("vhdx", "vhdx"),
+            ("vmdk", "vmdk"),
+            ("vhd", "vpc"),
+            ("raw", "raw"),
+        ] {
+            measure(&[
+                "volume", "create", "v", "--copies", "1", "--socket", &socket, "--from", &image,
+            ]);
+            std::fs::remove_file(&image).unwrap();
+            image = format!("{original}.{format}");
+            measure(&["volume", "export", "v", &image]);
+            tool(
+                "qemu-img",
+                &["compare", "-f", driver, "-F", "raw", &image, &original],
+            );
+            node.run(&["volume", "delete", "v"]);
+            node.wait("the space is free again", |status| {
+                status["disks"][0]["free"].as_u64() > Some(2 * BYTES)
+            });
+        }
+        assert_eq!(node.terminate(), Some(0));
     }
-    let (control, socket) = (place.str("state/control.sock"), place.str("v.sock"));
-    let peak = |arguments: &[&str]| {
-        let report = place.str("peak");
-        let spool = format!("TMPDIR={}", files.path().display());
-        let time = [
-            &spool,
-            "time",
-            "-f",
-            "%M",
-            "-o",
-            &report,
-            &unibody_harness::program_path().display().to_string(),
-        ];
-        tool("env", &[&time[..], arguments, &["--control", &control]].concat());
-        let kib: u64 = std::fs::read_to_string(report).unwrap().trim().parse().unwrap();
-        println!("{}: {kib} KiB", arguments.join(" "));
-        kib << 10
-    };
-    // The program's own pages count too, and their number depends on the build and on the page cache.
-    let program = peak(&["volume", "list"]);
-    let measure = |arguments: &[&str]| assert!(peak(arguments) < program + BYTES / 10);
-    tool("zstd", &["-1", &original]);
-    // Each export is compared with the original, and is the next import.
-    let mut image = format!("{original}.zst");
-    for (format, driver) in [
-        ("raw", "raw"),
-        ("qcow2", "qcow2"),
-        ("vhdx", "vhdx"),
-        ("vmdk", "vmdk"),
-        ("vhd", "vpc"),
-        ("raw", "raw"),
-    ] {
-        measure(&[
-            "volume", "create", "v", "--copies", "1", "--socket", &socket, "--from", &image,
-        ]);
-        std::fs::remove_file(&image).unwrap();
-        image = format!("{original}.{format}");
-        measure(&["volume", "export", "v", &image]);
-        tool(
-            "qemu-img",
-            &["compare", "-f", driver, "-F", "raw", &image, &original],
-        );
-        node.run(&["volume", "delete", "v"]);
-        node.wait("the space is free again", |status| {
-            status["disks"][0]["free"].as_u64() > Some(2 * BYTES)
-        });
-    }
-    assert_eq!(node.terminate(), Some(0));
-}
 }

@@ -3,14 +3,10 @@
 //! `first-release.bin` has two directories of a node by itself, each with two disks, a mirrored and an unmirrored
 //! volume, and the node's status. One node was stopped cleanly, the other was killed during writes.
 
-use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
-
 use serde_json::Value;
 use unibody_jobs::load::stamp;
 
-use super::archive::{pack, unpack};
+use super::archive::unpack;
 use super::common::{Node, Place, output, program, runs};
 use crate::client::Client;
 

@@ -90,64 +90,64 @@ fn a_renamed_volume_keeps_its_data_its_place_in_the_vm_and_its_backups() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
-    let cluster = Cluster::start(2, "256M");
-    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
-    let restoring = || vm(&cluster.status(1), "a")["restoring"].clone();
-    // What a restore leaves behind when it is killed.
-    let interrupt = |snapshot: &str, volume: &str| {
-        run(&format!("snapshot create a {snapshot}"));
-        let step = RestoreStep {
-            generation: 1,
-            snapshot: Some(snapshot.into()),
-            volumes: vec![volume.into()],
+    #[test]
+    fn a_backup_that_lacks_a_volume_does_not_end_an_unfinished_restore() {
+        let cluster = Cluster::start(2, "256M");
+        let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+        let restoring = || vm(&cluster.status(1), "a")["restoring"].clone();
+        // What a restore leaves behind when it is killed.
+        let interrupt = |snapshot: &str, volume: &str| {
+            run(&format!("snapshot create a {snapshot}"));
+            let step = RestoreStep {
+                generation: 1,
+                snapshot: Some(snapshot.into()),
+                volumes: vec![volume.into()],
+            };
+            Client::new(&cluster.address(1), &cluster.token(&["--for-api"]))
+                .mark_restore("a", &step)
+                .unwrap();
         };
-        Client::new(&cluster.address(1), &cluster.token(&["--for-api"]))
-            .mark_restore("a", &step)
-            .unwrap();
-    };
-    cluster.share_repository(&cluster);
-    run("vm create a --disk-size 16M --memory 64M --network none --no-start");
-    run("backup create a");
-    interrupt("first", "a");
-    for line in ["volume export a -", "volume attach a"] {
-        cluster.refuses(1, &words(line), "has not finished");
+        cluster.share_repository(&cluster);
+        run("vm create a --disk-size 16M --memory 64M --network none --no-start");
+        run("backup create a");
+        interrupt("first", "a");
+        for line in ["volume export a -", "volume attach a"] {
+            cluster.refuses(1, &words(line), "has not finished");
+        }
+        run("backup restore a --replace");
+        assert!(restoring().is_null());
+
+        run("volume create later --size 16M");
+        run("vm add-volume a later");
+        interrupt("second", "later");
+        cluster.refuses(
+            1,
+            &words("backup restore a --replace"),
+            "partly written volume later",
+        );
+        assert_eq!(restoring(), "second");
+        run("snapshot restore a second");
+        run("backup restore a --replace");
     }
-    run("backup restore a --replace");
-    assert!(restoring().is_null());
 
-    run("volume create later --size 16M");
-    run("vm add-volume a later");
-    interrupt("second", "later");
-    cluster.refuses(
-        1,
-        &words("backup restore a --replace"),
-        "partly written volume later",
-    );
-    assert_eq!(restoring(), "second");
-    run("snapshot restore a second");
-    run("backup restore a --replace");
-}
-
-#[test]
-fn a_restore_that_would_fill_the_disks_is_undone_before_it_costs_a_snapshot() {
-    let cluster = Cluster::start(2, "256M");
-    let run = |line: &str| cluster.run_after(1, &words(line), "in use");
-    // The backup's snapshot, the present data and the restored data each take this part of each disk.
-    let mib = cluster.status(1)["disks"][0]["capacity"].as_u64().unwrap() * 32 / 100 / (1 << 20);
-    let data = |mode, seed| stamps(&cluster.attach(1, "a"), mode, seed, &format!("{mib}M"));
-    cluster.share_repository(&cluster);
-    run(&format!(
-        "vm create a --disk-size {mib}M --memory 64M --network none --no-start"
-    ));
-    data("--fill", "1");
-    run("backup create a");
-    run("snapshot create a healthy --for 1d");
-    data("--fill", "2");
-    cluster.refuses(1, &words("backup restore a --replace"), "would become 90 % full");
-    data("--verify-only", "2");
-    run("snapshot restore a healthy --discard");
-    data("--verify-only", "1");
-}
+    #[test]
+    fn a_restore_that_would_fill_the_disks_is_undone_before_it_costs_a_snapshot() {
+        let cluster = Cluster::start(2, "256M");
+        let run = |line: &str| cluster.run_after(1, &words(line), "in use");
+        // The backup's snapshot, the present data and the restored data each take this part of each disk.
+        let mib = cluster.status(1)["disks"][0]["capacity"].as_u64().unwrap() * 32 / 100 / (1 << 20);
+        let data = |mode, seed| stamps(&cluster.attach(1, "a"), mode, seed, &format!("{mib}M"));
+        cluster.share_repository(&cluster);
+        run(&format!(
+            "vm create a --disk-size {mib}M --memory 64M --network none --no-start"
+        ));
+        data("--fill", "1");
+        run("backup create a");
+        run("snapshot create a healthy --for 1d");
+        data("--fill", "2");
+        cluster.refuses(1, &words("backup restore a --replace"), "would become 90 % full");
+        data("--verify-only", "2");
+        run("snapshot restore a healthy --discard");
+        data("--verify-only", "1");
+    }
 }

@@ -280,5 +280,5 @@ fn settings_are_set_and_shown() {
         90
     );
     let join: JoinToken = run("node token --for 30m").trim().parse().unwrap();
-    assert_eq!((join.until.unwrap() - now) / 1800, 1);
+    assert_eq!((join.until - now) / 1800, 1);
 }

@@ -92,134 +92,135 @@ fn vm_start_prints_what_each_node_lacks() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
-    if !can_run(VmmKind::Qemu) {
-        return;
+    #[test]
+    fn a_vm_without_ha_gets_its_volume_healed_and_restarts_when_its_node_returns() {
+        if !can_run(VmmKind::Qemu) {
+            return;
+        }
+        let mut cluster = Cluster::start_with(3, "256M", &["--out-after", "15"]);
+        start_without_ha(&cluster, "n3");
+        cluster.wait_whole(1);
+        let has_replicas = |status: &serde_json::Value| {
+            each(&status["disks"]).any(|disk| disk["node"] == "n3" && disk["replicas"] != 0)
+        };
+        assert!(has_replicas(&cluster.status(1)));
+        let old = cluster.vmm(3, "web").expect("it runs there");
+
+        cluster.kill(3);
+        cluster.wait(1, "the data has left the node", |status| !has_replicas(status));
+        cluster.wait_whole(1);
+        assert_eq!(vm(&cluster.status(1), "web")["node"], "n3");
+        assert!(cluster.vmm(1, "web").is_none() && cluster.vmm(2, "web").is_none());
+        assert_eq!(cluster.vmm(3, "web").as_ref(), Some(&old));
+
+        cluster.restart(3);
+        assert_eq!(cluster.guest_says("web"), "verified");
+        wait("the VM has a new process there", || {
+            cluster.vmm(3, "web").filter(|new| *new != old)
+        });
+        assert_eq!(volume(&cluster.status(1), "web")["owner"], "n3");
     }
-    let mut cluster = Cluster::start_with(3, "256M", &["--out-after", "15"]);
-    start_without_ha(&cluster, "n3");
-    cluster.wait_whole(1);
-    let has_replicas = |status: &serde_json::Value| {
-        each(&status["disks"]).any(|disk| disk["node"] == "n3" && disk["replicas"] != 0)
-    };
-    assert!(has_replicas(&cluster.status(1)));
-    let old = cluster.vmm(3, "web").expect("it runs there");
 
-    cluster.kill(3);
-    cluster.wait(1, "the data has left the node", |status| !has_replicas(status));
-    cluster.wait_whole(1);
-    assert_eq!(vm(&cluster.status(1), "web")["node"], "n3");
-    assert!(cluster.vmm(1, "web").is_none() && cluster.vmm(2, "web").is_none());
-    assert_eq!(cluster.vmm(3, "web").as_ref(), Some(&old));
+    #[test]
+    fn a_node_that_answers_but_gets_no_lease_is_named_and_loses_its_vm() {
+        if !can_run(VmmKind::Qemu) {
+            return;
+        }
+        let mut cluster = Cluster::start(3, "256M");
+        let switch = cluster.str("slow");
+        cluster.environment =
+            Vec::from(slow_sync(&switch, 600_000).map(|(key, value)| (key, &*value.leak())));
+        cluster.kill(3);
+        cluster.restart(3);
+        cluster.wait_whole(1);
+        cluster.create_volume("web");
+        let definition = cluster.definition("web", "64M");
+        cluster.run(1, &["vm", "start", &definition, "--vmm", "qemu", "--on", "n3"]);
+        assert_eq!(cluster.guest_says("web"), "wrote");
 
-    cluster.restart(3);
-    assert_eq!(cluster.guest_says("web"), "verified");
-    wait("the VM has a new process there", || {
-        cluster.vmm(3, "web").filter(|new| *new != old)
-    });
-    assert_eq!(volume(&cluster.status(1), "web")["owner"], "n3");
-}
-
-#[test]
-fn a_node_that_answers_but_gets_no_lease_is_named_and_loses_its_vm() {
-    if !can_run(VmmKind::Qemu) {
-        return;
+        File::create(&switch).unwrap();
+        cluster.run(1, &["volume", "limit", "web", "--iops", "100000"]);
+        cluster.wait(1, "the node is named", |status| {
+            status.to_string().contains("n3 gets no lease")
+        });
+        wait("the VM runs elsewhere", || {
+            cluster.vmm(1, "web").or_else(|| cluster.vmm(2, "web"))
+        });
+        std::fs::remove_file(switch).unwrap();
+        wait("its old process has ended", || {
+            cluster.vmm(3, "web").is_none().then_some(())
+        });
+        cluster.wait_whole(1);
     }
-    let mut cluster = Cluster::start(3, "256M");
-    let switch = cluster.str("slow");
-    cluster.environment = Vec::from(slow_sync(&switch, 600_000).map(|(key, value)| (key, &*value.leak())));
-    cluster.kill(3);
-    cluster.restart(3);
-    cluster.wait_whole(1);
-    cluster.create_volume("web");
-    let definition = cluster.definition("web", "64M");
-    cluster.run(1, &["vm", "start", &definition, "--vmm", "qemu", "--on", "n3"]);
-    assert_eq!(cluster.guest_says("web"), "wrote");
 
-    File::create(&switch).unwrap();
-    cluster.run(1, &["volume", "limit", "web", "--iops", "100000"]);
-    cluster.wait(1, "the node is named", |status| {
-        status.to_string().contains("n3 gets no lease")
-    });
-    wait("the VM runs elsewhere", || {
-        cluster.vmm(1, "web").or_else(|| cluster.vmm(2, "web"))
-    });
-    std::fs::remove_file(switch).unwrap();
-    wait("its old process has ended", || {
-        cluster.vmm(3, "web").is_none().then_some(())
-    });
-    cluster.wait_whole(1);
-}
+    #[test]
+    fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
+        if !can_run(VmmKind::Qemu) {
+            return;
+        }
+        let mut cluster = Cluster::start(3, "256M");
+        cluster.wait(1, "the default network exists", |status| {
+            status["networks"][0]["name"] == "default"
+        });
+        let log = cluster.str("events");
+        let mut follow = cluster.command(1, &["events", "--follow"]);
+        let _follow = Owned::new(follow.stdout(File::create(&log).unwrap()).spawn().unwrap());
+        let printed = |text: &str| wait(text, || std::fs::read_to_string(&log).unwrap().find(text));
 
-#[test]
-fn a_vm_without_ha_moves_only_for_maintenance_or_on_request() {
-    if !can_run(VmmKind::Qemu) {
-        return;
+        assert_eq!(cluster.json(2, &["cluster", "show"])["vm_timeout"], 20);
+        cluster.run(2, &["cluster", "set", "--vm-timeout", "45"]);
+        assert_eq!(
+            cluster.run(2, &["cluster", "show"]),
+            "vm-timeout: 45 s\nbalance: on\ncode: off\ncopies: auto (now 2)\ndelete-snapshots-early: off\nalert-delay: 120 s\noperator-import-hosts: none\noperator-networks: none\n"
+        );
+        printed("change the cluster's settings (vm_timeout 45), asked from 127.0.0.1: done");
+
+        start_without_ha(&cluster, "n1");
+
+        cluster.wait_whole(1);
+        // The node cannot write its note of a move, so the VM does not move alive, and is shut down.
+        std::fs::create_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
+        cluster.run(2, &["node", "maintenance", "n1", "--wait"]);
+        std::fs::remove_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
+        assert_eq!(cluster.next_guest_says("web"), "verified");
+        let status = cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");
+        let second = number(&vm(&status, "web")["node"]);
+        let name = format!("n{second}");
+        printed(&format!("VM web moved from node n1 to node {name}"));
+        let disk = &status["disks"][0];
+        assert!(
+            disk["node"] == "n1" && disk["leaving"] == false && disk["replicas"] != 0,
+            "{disk}"
+        );
+        cluster.run(2, &["node", "maintenance", "n1", "--off"]);
+        assert_eq!(
+            cluster.json(1, &["node", "set", "n1", "--memory", "1G"])["memory"],
+            1 << 30
+        );
+
+        cluster.wait_whole(1);
+        cluster.kill(second);
+        cluster.kill_vmm(second, "web");
+        printed(&format!("node {name} does not answer"));
+        let status = cluster.status(1);
+        assert!(vm(&status, "web")["node"] == name && volume(&status, "web")["owner"] == name);
+        assert!(
+            cluster
+                .run(1, &["status"])
+                .contains(&format!("unibody node fail-over {name}"))
+        );
+        cluster.run(1, &["node", "fail-over", &name]);
+        assert_eq!(cluster.next_guest_says("web"), "verified");
+
+        cluster.restart(second);
+        printed(&format!("node {name} answers again"));
+        assert_eq!(
+            cluster.json(1, &["events", "-n", "2"]).as_array().unwrap().len(),
+            2
+        );
+        assert_eq!(
+            cluster.json(1, &["node", "set", "n1", "--memory", "default"])["memory"],
+            256 << 20
+        );
     }
-    let mut cluster = Cluster::start(3, "256M");
-    cluster.wait(1, "the default network exists", |status| {
-        status["networks"][0]["name"] == "default"
-    });
-    let log = cluster.str("events");
-    let mut follow = cluster.command(1, &["events", "--follow"]);
-    let _follow = Owned::new(follow.stdout(File::create(&log).unwrap()).spawn().unwrap());
-    let printed = |text: &str| wait(text, || std::fs::read_to_string(&log).unwrap().find(text));
-
-    assert_eq!(cluster.json(2, &["cluster", "show"])["vm_timeout"], 20);
-    cluster.run(2, &["cluster", "set", "--vm-timeout", "45"]);
-    assert_eq!(
-        cluster.run(2, &["cluster", "show"]),
-        "vm-timeout: 45 s\nbalance: on\ncode: off\ncopies: auto (now 2)\ndelete-snapshots-early: off\nalert-delay: 120 s\noperator-import-hosts: none\noperator-networks: none\n"
-    );
-    printed("change the cluster's settings (vm_timeout 45), asked from 127.0.0.1: done");
-
-    start_without_ha(&cluster, "n1");
-
-    cluster.wait_whole(1);
-    // The node cannot write its note of a move, so the VM does not move alive, and is shut down.
-    std::fs::create_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
-    cluster.run(2, &["node", "maintenance", "n1", "--wait"]);
-    std::fs::remove_dir(cluster.runtime(1).path().join("web/move.new")).unwrap();
-    assert_eq!(cluster.next_guest_says("web"), "verified");
-    let status = cluster.wait(1, "the VM runs", |status| vm(status, "web")["state"] == "running");
-    let second = number(&vm(&status, "web")["node"]);
-    let name = format!("n{second}");
-    printed(&format!("VM web moved from node n1 to node {name}"));
-    let disk = &status["disks"][0];
-    assert!(
-        disk["node"] == "n1" && disk["leaving"] == false && disk["replicas"] != 0,
-        "{disk}"
-    );
-    cluster.run(2, &["node", "maintenance", "n1", "--off"]);
-    assert_eq!(
-        cluster.json(1, &["node", "set", "n1", "--memory", "1G"])["memory"],
-        1 << 30
-    );
-
-    cluster.wait_whole(1);
-    cluster.kill(second);
-    cluster.kill_vmm(second, "web");
-    printed(&format!("node {name} does not answer"));
-    let status = cluster.status(1);
-    assert!(vm(&status, "web")["node"] == name && volume(&status, "web")["owner"] == name);
-    assert!(
-        cluster
-            .run(1, &["status"])
-            .contains(&format!("unibody node fail-over {name}"))
-    );
-    cluster.run(1, &["node", "fail-over", &name]);
-    assert_eq!(cluster.next_guest_says("web"), "verified");
-
-    cluster.restart(second);
-    printed(&format!("node {name} answers again"));
-    assert_eq!(
-        cluster.json(1, &["events", "-n", "2"]).as_array().unwrap().len(),
-        2
-    );
-    assert_eq!(
-        cluster.json(1, &["node", "set", "n1", "--memory", "default"])["memory"],
-        256 << 20
-    );
-}
 }

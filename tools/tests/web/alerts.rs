@@ -185,33 +185,33 @@ fn a_local_relay_with_its_own_certificate_gets_mail() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_node_without_a_majority_calls_for_help_and_takes_everybody_for_a_viewer() {
-    let (mut cluster, (url, requests)) = (Plan::with(&[]).start(3, 0), web_server());
-    cluster.run(1, &words(&format!("alert create hook --webhook {url}")));
-    cluster.run(1, &words("cluster set --alert-delay 3"));
-    let token = cluster.json(1, &words("token create a --role admin"));
-    let client = unibody_client::Client::new(&cluster.address(1), token["token"].as_str().unwrap());
-    client.users().unwrap();
-    cluster.kill(2);
-    cluster.kill(3);
-    let why = wait_within(Duration::from_secs(180), "the admin is refused", || {
-        client.users().err()
-    });
-    assert!(why.to_string().contains("out of touch"), "{why}");
-    assert_eq!(client.conditions().unwrap()[0].key, "no-majority");
-    let calls = || {
-        requests
-            .lock()
-            .unwrap()
-            .iter()
-            .filter(|(_, body)| body.contains("Node n1 reaches no majority"))
-            .count()
-    };
-    assert_eq!(
-        wait("the node calls for help", || Some(calls())
-            .filter(|calls| *calls > 0)),
-        1
-    );
-}
+    #[test]
+    fn a_node_without_a_majority_calls_for_help_and_takes_everybody_for_a_viewer() {
+        let (mut cluster, (url, requests)) = (Plan::with(&[]).start(3, 0), web_server());
+        cluster.run(1, &words(&format!("alert create hook --webhook {url}")));
+        cluster.run(1, &words("cluster set --alert-delay 3"));
+        let token = cluster.json(1, &words("token create a --role admin"));
+        let client = unibody_client::Client::new(&cluster.address(1), token["token"].as_str().unwrap());
+        client.users().unwrap();
+        cluster.kill(2);
+        cluster.kill(3);
+        let why = wait_within(Duration::from_secs(180), "the admin is refused", || {
+            client.users().err()
+        });
+        assert!(why.to_string().contains("out of touch"), "{why}");
+        assert_eq!(client.conditions().unwrap()[0].key, "no-majority");
+        let calls = || {
+            requests
+                .lock()
+                .unwrap()
+                .iter()
+                .filter(|(_, body)| body.contains("Node n1 reaches no majority"))
+                .count()
+        };
+        assert_eq!(
+            wait("the node calls for help", || Some(calls())
+                .filter(|calls| *calls > 0)),
+            1
+        );
+    }
 }

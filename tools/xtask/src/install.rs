@@ -214,8 +214,12 @@ pub(crate) fn last_release() -> Result<OsString> {
     if !program.exists() {
         let tree = program.with_file_name("tree");
         std::fs::remove_dir_all(&tree).ok();
-        run(Command::new("git").args(["clone", "--quiet", "--shared", "--no-checkout", "."]).arg(&tree))?;
-        run(Command::new("git").args(["checkout", "--quiet", LAST_RELEASE]).current_dir(&tree))?;
+        run(Command::new("git")
+            .args(["clone", "--quiet", "--shared", "--no-checkout", "."])
+            .arg(&tree))?;
+        run(Command::new("git")
+            .args(["checkout", "--quiet", LAST_RELEASE])
+            .current_dir(&tree))?;
         run(cargo("build --quiet --locked --package unibody-tools")
             .envs([
                 ("CARGO_PROFILE_DEV_OPT_LEVEL", "0"),

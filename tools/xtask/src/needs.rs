@@ -41,7 +41,11 @@ impl Need {
         let is_known = |commit| output(Command::new("git").args(["cat-file", "-e", commit])).is_ok();
         match self {
             Need::Packages if !rustix::process::geteuid().is_root() => Some("run this as root"),
-            Need::LastRelease if !install::last_release_path().exists() && !is_known(install::LAST_RELEASE) => Some("fetch git's whole history"),
+            Need::LastRelease
+                if !install::last_release_path().exists() && !is_known(install::LAST_RELEASE) =>
+            {
+                Some("fetch git's whole history")
+            }
             Need::CloudHypervisor if std::env::var_os("UNIBODY_CLOUD_HYPERVISOR").is_none() => {
                 Some("set UNIBODY_CLOUD_HYPERVISOR, see docs/developing/testing.md")
             }
@@ -58,7 +62,7 @@ impl Need {
             Need::Libguestfs if !install::works("guestfish", "--version") => 1.0,
             Need::Debian(kind) if !target().join(format!("tmp/debian-{kind}/built.sh")).exists() => 3.0,
             Need::LastRelease if install::last_release_path().exists() => 0.0,
-Need::LastRelease => 5.0,
+            Need::LastRelease => 5.0,
             _ => 0.0,
         }
     }

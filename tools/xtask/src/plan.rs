@@ -51,7 +51,12 @@ impl Plan {
 
     /// The suites to run, the most urgent first. With a limit on the time, those come first whose sources have changed last, by their
     /// `age`. Among equals `turn` rotates the routine suites and the slow ones, so that a machine without a record does not always run the same.
-    pub(crate) fn suites(&self, standing: impl Fn(&Suite) -> Standing, age: impl Fn(&Suite) -> usize, turn: u64) -> Vec<&'static Suite> {
+    pub(crate) fn suites(
+        &self,
+        standing: impl Fn(&Suite) -> Standing,
+        age: impl Fn(&Suite) -> usize,
+        turn: u64,
+    ) -> Vec<&'static Suite> {
         let mut suites = Vec::from_iter(SUITES);
         match &self.choice {
             Choice::Named(named) => return named.clone(),
@@ -65,7 +70,7 @@ impl Plan {
         if self.minutes.is_some() {
             for alike in suites.chunk_by_mut(|one, other| group(one) == group(other)) {
                 alike.rotate_left(turn as usize % alike.len());
-alike.sort_by_cached_key(|suite| age(suite));
+                alike.sort_by_cached_key(|suite| age(suite));
             }
         }
         suites.sort_by_cached_key(|suite| standing(suite));
@@ -145,19 +150,23 @@ mod tests {
         }
     }
 
-#[test]
-fn without_a_record_the_slow_suites_of_the_last_commits_come_before_the_others() {
-let plan = Plan::parse(&["--due", "--minutes", "50"]).unwrap();
-let age = |suite: &Suite| match suite.name { "package" => 1, "foreign" => 4, _ => 30 };
-for turn in 0..20 {
-let mut order = plan.suites(|_| Standing::Due, age, turn);
-order.retain(|suite| !suite.is_routine());
-assert_eq!([order[0].name, order[1].name], ["package", "foreign"]);
-}
-}
+    #[test]
+    fn without_a_record_the_slow_suites_of_the_last_commits_come_before_the_others() {
+        let plan = Plan::parse(&["--due", "--minutes", "50"]).unwrap();
+        let age = |suite: &Suite| match suite.name {
+            "package" => 1,
+            "foreign" => 4,
+            _ => 30,
+        };
+        for turn in 0..20 {
+            let mut order = plan.suites(|_| Standing::Due, age, turn);
+            order.retain(|suite| !suite.is_routine());
+            assert_eq!([order[0].name, order[1].name], ["package", "foreign"]);
+        }
+    }
 
-#[test]
-fn two_suites_run_at_once_only_if_no_node_starves() {
+    #[test]
+    fn two_suites_run_at_once_only_if_no_node_starves() {
         let suites = |names: &str| Vec::from_iter(names.split_whitespace().map(|name| named(name).unwrap()));
         for (waiting, running, expected) in [
             ("slow-nodes package", "", Some(0)),

@@ -54,17 +54,25 @@ impl Tree {
         let mut files = Vec::from_iter(paths.split_terminator('\0').filter_map(file));
         files.sort();
         let commits = git("rev-list --count HEAD")?.trim().parse()?;
-        let log = git(&format!("log --first-parent --diff-merges=on --no-renames --name-only --format=%x00 -{COMMITS_MAX}"))?;
-let changes = git("diff --no-renames --name-only HEAD")? + &log;
-let changes = changes.split('\0').map(|paths| paths.split_whitespace().map(str::to_owned).collect());
-Ok(Tree { files, commits, changes: changes.collect() })
-}
+        let log = git(&format!(
+            "log --first-parent --diff-merges=on --no-renames --name-only --format=%x00 -{COMMITS_MAX}"
+        ))?;
+        let changes = git("diff --no-renames --name-only HEAD")? + &log;
+        let changes = changes
+            .split('\0')
+            .map(|paths| paths.split_whitespace().map(str::to_owned).collect());
+        Ok(Tree {
+            files,
+            commits,
+            changes: changes.collect(),
+        })
+    }
 
-/// How many commits ago the sources of a suite were last changed.
-pub(crate) fn age(&self, suite: &Suite) -> usize {
-let is_changed = |paths: &Vec<String>| paths.iter().any(|path| suite.depends_on(path));
-self.changes.iter().position(is_changed).unwrap_or(usize::MAX)
-}
+    /// How many commits ago the sources of a suite were last changed.
+    pub(crate) fn age(&self, suite: &Suite) -> usize {
+        let is_changed = |paths: &Vec<String>| paths.iter().any(|path| suite.depends_on(path));
+        self.changes.iter().position(is_changed).unwrap_or(usize::MAX)
+    }
 
     fn digest_of(&self, counts: impl Fn(&str) -> bool) -> u64 {
         digest(Vec::from_iter(self.files.iter().filter(|(path, _)| counts(path))))
@@ -248,8 +256,9 @@ mod tests {
             ..suite
         };
         assert_eq!(Record::at(file).standing(&larger, &first), Standing::Due);
-let ages = ["git add .; git commit -qm 3", "echo 2 >a/x", "git commit -qam 4"].map(|script| after(script).age(&suite));
-assert_eq!(ages, [2, 0, 1]);
+        let ages = ["git add .; git commit -qm 3", "echo 2 >a/x", "git commit -qam 4"]
+            .map(|script| after(script).age(&suite));
+        assert_eq!(ages, [2, 0, 1]);
     }
 
     #[test]
@@ -260,8 +269,8 @@ assert_eq!(ages, [2, 0, 1]);
         assert_eq!(record.minutes(&SUITES[2]), listed);
         let tree = Tree {
             files: Vec::new(),
-commits: 0,
-changes: Vec::new(),
+            commits: 0,
+            changes: Vec::new(),
         };
         record
             .add(&SUITES[0], &tree, u64::from(SUITES[0].minutes) * 180)

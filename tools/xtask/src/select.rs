@@ -11,7 +11,7 @@ use crate::suites::{COMPUTING, Suite};
 pub(crate) const IN_SLOW_MODULE: &str = "::slow::";
 
 fn matches(selector: &str, test: &str) -> bool {
-test.starts_with(selector) || selector == IN_SLOW_MODULE && test.contains(selector)
+    test.starts_with(selector) || selector == IN_SLOW_MODULE && test.contains(selector)
 }
 
 /// The tests that any of these selectors matches.
@@ -19,7 +19,7 @@ pub(crate) fn any_of(selectors: &[&str]) -> String {
     let term = |selector: &&str| match selector.split_once(' ') {
         Some((binary, test)) => format!("(binary_id(={binary}) & test(/^{test}/))"),
         None if *selector == IN_SLOW_MODULE => format!("test({selector})"),
-None => format!("binary_id(#{selector}*)"),
+        None => format!("binary_id(#{selector}*)"),
     };
     match selectors {
         [] => "none()".into(),
@@ -35,7 +35,12 @@ pub(crate) fn tests_of(suite: &Suite, all: &[Suite]) -> String {
         .flat_map(|other| other.tests);
     let mut filter = any_of(suite.again);
     for own in suite.tests {
-        let longer = Vec::from_iter(others.clone().copied().filter(|other| other.starts_with(own) || *other == IN_SLOW_MODULE));
+        let longer = Vec::from_iter(
+            others
+                .clone()
+                .copied()
+                .filter(|other| other.starts_with(own) || *other == IN_SLOW_MODULE),
+        );
         filter += &format!(" | ({} - {})", any_of(&[own]), any_of(&longer));
     }
     format!("({filter})")

@@ -69,7 +69,7 @@ pub(crate) fn run(plan: Plan) -> Result<()> {
     };
     let turn = session.tree.as_ref().map_or(0, Tree::code);
     let age = |suite: &Suite| session.tree.as_ref().map_or(0, |tree| tree.age(suite));
-let mut waiting = session.plan.suites(|suite| session.standing(suite), age, turn);
+    let mut waiting = session.plan.suites(|suite| session.standing(suite), age, turn);
     waiting.retain(|suite| session.is_possible(suite) && session.has_time(suite));
     install::check_node()?;
     std::fs::write(checks::times(), "")?;

@@ -2,6 +2,8 @@
 
 use unibody_state::fixtures::{add_disk, disk_up, numbered_node, state_with};
 
+use unibody_dataplane::store::Position;
+
 use super::*;
 use crate::agent::{Agent, Cause, IO_TIMEOUT, Setup, Turn};
 use crate::fixtures::replica;

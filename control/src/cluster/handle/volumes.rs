@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use tokio::time::Instant;
 use unibody_client::api::{Attached, Problem};
 use unibody_client::local_request::LocalRequest;
-use unibody_client::status::{ VolumeStatus};
+use unibody_client::status::VolumeStatus;
 use unibody_state::{Command, NodeId, State};
 
 use super::ClusterHandle;

@@ -1,6 +1,6 @@
 //! The source of a move: it copies the guest, holds its exports, and proposes the switch.
 
-use std::collections::{BTreeMap, };
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -10,7 +10,7 @@ use unibody_client::moves::MoveProgress;
 use unibody_client::text::size;
 use unibody_client::vm_control::NicLink;
 use unibody_dataplane::frontend::Handle;
-use unibody_state::{Command, MigrationCommand, MoveCause,  Verdict, VmMove};
+use unibody_state::{Command, MigrationCommand, MoveCause, Verdict, VmMove};
 
 use super::link::{FRAME_MAX, Link, Word, within};
 use super::{CONNECT_TIMEOUT, Context, Move, Note, NotedVolume, STEP_TIMEOUT, poll};

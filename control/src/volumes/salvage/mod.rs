@@ -10,9 +10,7 @@ use std::collections::BTreeMap;
 pub(crate) use status::describe;
 use unibody_client::api::Problem;
 use unibody_client::salvage::{SalvageAction, SalvagePlan, SalvageRequest};
-use unibody_state::{
-    AbsentDisk, Command, Disk, Named, RestoredCommand, SalvageCommand, State, 
-};
+use unibody_state::{AbsentDisk, Command, Disk, Named, RestoredCommand, SalvageCommand, State};
 
 use crate::random::random;
 use crate::volumes::{AnyNode, Failed};

@@ -10,7 +10,7 @@ use unibody_dataplane::ids::DiskUuid;
 use unibody_state::planner::classes::of_mirrors;
 use unibody_state::{
     BEFORE_RESTORE, Command, IMAGE_SNAPSHOT, Keep, Named, Point, Purpose, Refused, Replica, ReplicaState,
-    Retained, SalvageCommand, SnapshotCommand, State, Volume, is_name, is_of_backup, 
+    Retained, SalvageCommand, SnapshotCommand, State, Volume, is_name, is_of_backup,
 };
 
 use super::space::{CRITICAL, TIGHT, check_fill, held};

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 pub(crate) use keeper::{INTERVAL, Keeper};
 use unibody_client::replicas::{VerifyAction, VerifySummary};
 use unibody_dataplane::ids::REGIONS_PER_CHUNK;
-use unibody_state::{Command, Disk, Finding, Named, NodeId, State, VerifyCommand, };
+use unibody_state::{Command, Disk, Finding, Named, NodeId, State, VerifyCommand};
 
 use crate::volumes::{AnyNode, Failed};
 

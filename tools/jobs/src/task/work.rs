@@ -202,7 +202,7 @@ pub(super) fn preview(
                 choices,
                 ..ImportVm::default()
             }
-            .preview(&description, &upload.file, &status)?;
+            .preview(&description, &upload.file)?;
             ensure!(
                 !is_final || plan.refusals.is_empty(),
                 "{}",

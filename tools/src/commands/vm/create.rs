@@ -11,7 +11,7 @@ use unibody_client::tasks::{Source, VmCreation, Work};
 use unibody_jobs::Caller;
 use unibody_jobs::image::Format;
 use unibody_jobs::task::Files;
-use unibody_jobs::vm::create::{CreateVm, check_format, names_image, volume_name};
+use unibody_jobs::vm::create::{CreateVm, names_image, volume_name};
 use unibody_state::DEFAULT_NETWORK;
 use unibody_vmm_adapter::spec::{
     Accelerator, Boot, Bus, CDROMS_MAX, Machine, Memory, NetworkSpec, NicModel, VmSpec, VolumeSpec,

@@ -43,15 +43,15 @@ fn passed_checks(drill: &str) -> Vec<Value> {
 mod slow {
     use super::*;
 
-#[test]
-fn the_rescue_drill_passes() {
-    assert_eq!(passed_checks("rescue"), ["volumes", "clone", "VMs"]);
-}
-
-#[test]
-fn the_site_drill_passes() {
-    if can_run(VmmKind::Qemu) {
-        assert_eq!(passed_checks("site"), ["test", "failover", "failback"]);
+    #[test]
+    fn the_rescue_drill_passes() {
+        assert_eq!(passed_checks("rescue"), ["volumes", "clone", "VMs"]);
     }
-}
+
+    #[test]
+    fn the_site_drill_passes() {
+        if can_run(VmmKind::Qemu) {
+            assert_eq!(passed_checks("site"), ["test", "failover", "failback"]);
+        }
+    }
 }

@@ -114,121 +114,121 @@ fn a_standby_has_one_instant_although_its_round_is_broken_off() {
 mod slow {
     use super::*;
 
-#[test]
-fn a_standby_follows_takes_over_and_hands_back() {
-    let Some([first, second]) = sites() else { return };
-    first.run(1, &words("volume resize b --size 48M"));
-    bench(
-        &first.attach(1, "b"),
-        "--fill --seed 2 --bs 64K --offset 40M --size 2M",
-    );
-    let mut client = Client::connect(first.attach(1, "a").as_ref(), 1, 4096).unwrap();
-    client.discard(MIB, MIB, 0);
-    client.finish(1).unwrap();
-    drop(client);
-    first.run(1, &words("backup create web"));
-    assert_eq!(sync(&second), [2, 0, 2]);
-    second.run(1, &words("standby test web"));
-    stop(&second, "web-test");
-    for disk in ["a", "b"] {
-        let [one, other] = [&first, &second].map(|site| site.str(&format!("{disk}.raw")));
-        first.run(1, &["volume", "export", disk, &one]);
-        second.run(1, &["volume", "export", &format!("web-test.{disk}"), &other]);
-        stdout(Command::new("cmp").args([one, other]));
-    }
-    fill(&second, "web-test.a", "9");
-
-    let backup = back_up(&first, "3");
-    second.wait(1, "it follows by itself", |status| {
-        status["standbys"][0]["backup"] == backup
-    });
-    second.refuses(1, &words("standby fail-over web"), "standby hand-over web");
-    second.refuses(1, &words("volume delete a --snapshots"), "belongs to the standby");
-    second.run(1, &words("standby follow web --lag-max 1s"));
-    wait("the lag is an alert", || {
-        second
-            .run(1, &words("alert list"))
-            .contains("Standbys are behind")
-            .then_some(())
-    });
-
-    first.run(1, &words("standby hand-over web"));
-    first.run(1, &words("standby delete web"));
-    second.refuses(1, &words("standby fail-over web"), "may still run");
-    fill(&first, "a", "4");
-    first.run(1, &words("standby hand-over web"));
-    first.refuses(1, &words("vm start web"), "is a standby");
-    first.refuses(1, &words("standby fail-over web"), "may still run");
-    second.run(1, &words("standby fail-over web"));
-    stop(&second, "web");
-    for (volume, seed) in [("a", "4"), ("b", "3"), ("web-test.a", "9")] {
-        verify(&second, volume, seed);
-    }
-
-    // The first backup has what the guest has written.
-    second.run(1, &words("backup create web"));
-    sync(&first);
-    fill(&second, "b", "5");
-    second.run(1, &words("standby hand-over web"));
-    assert_eq!(sync(&first), [4, 0, 4]);
-    first.run(1, &words("standby fail-over web"));
-    stop(&first, "web");
-    verify(&first, "a", "4");
-    verify(&first, "b", "5");
-    sync(&second);
-    second.refuses(1, &words("standby delete web"), "another site has taken it over");
-    second.refuses(1, &words("standby follow web --replace"), "no third site");
-    second.run(1, &words("vm delete web"));
-    second.run(1, &words("standby delete web"));
-    assert!(!second.run(1, &words("snapshot list a")).contains("standby"));
-}
-
-#[test]
-fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
-    let Some([first, second]) = sites() else { return };
-    second.run(1, &words("volume limit b --bandwidth 1M"));
-    bench(&first.attach(1, "b"), "--fill --bs 64K");
-    let backup = back_up(&first, "2");
-    second.wait(1, "a round is open", |status| {
-        status["standbys"][0]["task"].is_string()
-    });
-    second.run(1, &words("cluster rotate"));
-    wait("the new secret is in use", || {
-        second.try_run(1, &words("volume limit b --bandwidth 0")).ok()
-    });
-    assert_eq!(second.json(1, &words("standby sync web"))["backup"]["id"], backup);
-
-    // This guest ignores the power button, and the second site will lack its kernel.
-    let (file, kernel) = (first.str("web.toml"), first.str("kernel"));
-    fs::create_dir(&kernel).unwrap();
-    unibody_harness::guest::pvh::build(kernel.as_ref()).unwrap();
-    let text = fs::read_to_string(&file).unwrap().replace("live web", "hold web");
-    fs::write(&file, text.replace(guest::BUILT_IN, &format!("{kernel}/pvh"))).unwrap();
-    first.run(1, &["vm", "define", &file, "--force"]);
-    fill(&first, "a", "3");
-    first.start_vm(1, "web").unwrap();
-
-    second.run(1, &words("volume create filler --size 1G --copies 1"));
-    let filler = second.attach(1, "filler");
-    bench(&filler, "--fill --bs 1M --size 800M");
-    for at in (800..).step_by(4) {
-        let disk = &second.status(1)["disks"][0];
-        if disk["free"].as_u64().unwrap() * 11 < disk["capacity"].as_u64().unwrap() {
-            break;
+    #[test]
+    fn a_standby_follows_takes_over_and_hands_back() {
+        let Some([first, second]) = sites() else { return };
+        first.run(1, &words("volume resize b --size 48M"));
+        bench(
+            &first.attach(1, "b"),
+            "--fill --seed 2 --bs 64K --offset 40M --size 2M",
+        );
+        let mut client = Client::connect(first.attach(1, "a").as_ref(), 1, 4096).unwrap();
+        client.discard(MIB, MIB, 0);
+        client.finish(1).unwrap();
+        drop(client);
+        first.run(1, &words("backup create web"));
+        assert_eq!(sync(&second), [2, 0, 2]);
+        second.run(1, &words("standby test web"));
+        stop(&second, "web-test");
+        for disk in ["a", "b"] {
+            let [one, other] = [&first, &second].map(|site| site.str(&format!("{disk}.raw")));
+            first.run(1, &["volume", "export", disk, &one]);
+            second.run(1, &["volume", "export", &format!("web-test.{disk}"), &other]);
+            stdout(Command::new("cmp").args([one, other]));
         }
-        bench(&filler, &format!("--fill --bs 1M --offset {at}M --size 4M"));
+        fill(&second, "web-test.a", "9");
+
+        let backup = back_up(&first, "3");
+        second.wait(1, "it follows by itself", |status| {
+            status["standbys"][0]["backup"] == backup
+        });
+        second.refuses(1, &words("standby fail-over web"), "standby hand-over web");
+        second.refuses(1, &words("volume delete a --snapshots"), "belongs to the standby");
+        second.run(1, &words("standby follow web --lag-max 1s"));
+        wait("the lag is an alert", || {
+            second
+                .run(1, &words("alert list"))
+                .contains("Standbys are behind")
+                .then_some(())
+        });
+
+        first.run(1, &words("standby hand-over web"));
+        first.run(1, &words("standby delete web"));
+        second.refuses(1, &words("standby fail-over web"), "may still run");
+        fill(&first, "a", "4");
+        first.run(1, &words("standby hand-over web"));
+        first.refuses(1, &words("vm start web"), "is a standby");
+        first.refuses(1, &words("standby fail-over web"), "may still run");
+        second.run(1, &words("standby fail-over web"));
+        stop(&second, "web");
+        for (volume, seed) in [("a", "4"), ("b", "3"), ("web-test.a", "9")] {
+            verify(&second, volume, seed);
+        }
+
+        // The first backup has what the guest has written.
+        second.run(1, &words("backup create web"));
+        sync(&first);
+        fill(&second, "b", "5");
+        second.run(1, &words("standby hand-over web"));
+        assert_eq!(sync(&first), [4, 0, 4]);
+        first.run(1, &words("standby fail-over web"));
+        stop(&first, "web");
+        verify(&first, "a", "4");
+        verify(&first, "b", "5");
+        sync(&second);
+        second.refuses(1, &words("standby delete web"), "another site has taken it over");
+        second.refuses(1, &words("standby follow web --replace"), "no third site");
+        second.run(1, &words("vm delete web"));
+        second.run(1, &words("standby delete web"));
+        assert!(!second.run(1, &words("snapshot list a")).contains("standby"));
     }
-    first.refuses(1, &words("standby hand-over web --timeout 1"), "% full");
-    assert_eq!(first.status(1)["vms"][0]["state"], "running");
-    assert_eq!(
-        first.json(1, &words("standby hand-over web --timeout 1 --force"))["killed"],
-        true
-    );
-    second.refuses(1, &words("standby sync web"), "% full");
-    fs::rename(&kernel, first.str("away")).unwrap();
-    second.refuses(1, &words("standby fail-over web"), "The cluster keeps trying");
-    fs::rename(first.str("away"), &kernel).unwrap();
-    stop(&second, "web");
-    verify(&second, "a", "3");
-}
+
+    #[test]
+    fn a_planned_failover_works_on_full_disks_and_reports_what_goes_wrong() {
+        let Some([first, second]) = sites() else { return };
+        second.run(1, &words("volume limit b --bandwidth 1M"));
+        bench(&first.attach(1, "b"), "--fill --bs 64K");
+        let backup = back_up(&first, "2");
+        second.wait(1, "a round is open", |status| {
+            status["standbys"][0]["task"].is_string()
+        });
+        second.run(1, &words("cluster rotate"));
+        wait("the new secret is in use", || {
+            second.try_run(1, &words("volume limit b --bandwidth 0")).ok()
+        });
+        assert_eq!(second.json(1, &words("standby sync web"))["backup"]["id"], backup);
+
+        // This guest ignores the power button, and the second site will lack its kernel.
+        let (file, kernel) = (first.str("web.toml"), first.str("kernel"));
+        fs::create_dir(&kernel).unwrap();
+        unibody_harness::guest::pvh::build(kernel.as_ref()).unwrap();
+        let text = fs::read_to_string(&file).unwrap().replace("live web", "hold web");
+        fs::write(&file, text.replace(guest::BUILT_IN, &format!("{kernel}/pvh"))).unwrap();
+        first.run(1, &["vm", "define", &file, "--force"]);
+        fill(&first, "a", "3");
+        first.start_vm(1, "web").unwrap();
+
+        second.run(1, &words("volume create filler --size 1G --copies 1"));
+        let filler = second.attach(1, "filler");
+        bench(&filler, "--fill --bs 1M --size 800M");
+        for at in (800..).step_by(4) {
+            let disk = &second.status(1)["disks"][0];
+            if disk["free"].as_u64().unwrap() * 11 < disk["capacity"].as_u64().unwrap() {
+                break;
+            }
+            bench(&filler, &format!("--fill --bs 1M --offset {at}M --size 4M"));
+        }
+        first.refuses(1, &words("standby hand-over web --timeout 1"), "% full");
+        assert_eq!(first.status(1)["vms"][0]["state"], "running");
+        assert_eq!(
+            first.json(1, &words("standby hand-over web --timeout 1 --force"))["killed"],
+            true
+        );
+        second.refuses(1, &words("standby sync web"), "% full");
+        fs::rename(&kernel, first.str("away")).unwrap();
+        second.refuses(1, &words("standby fail-over web"), "The cluster keeps trying");
+        fs::rename(first.str("away"), &kernel).unwrap();
+        stop(&second, "web");
+        verify(&second, "a", "3");
+    }
 }

@@ -14,7 +14,10 @@ const ALL: [usize; 3] = [1, 2, 3];
 /// Unpacks a fixture onto three machines with the addresses that it knows.
 fn unpack(release: &str) -> Option<Cluster> {
     let cluster = Plan::on(Net::new(3)?).stopped(3);
-    let fixture = format!("{}/tests/cluster/upgrade/{release}.tar.xz", env!("CARGO_MANIFEST_DIR"));
+    let fixture = format!(
+        "{}/tests/cluster/upgrade/{release}.tar.xz",
+        env!("CARGO_MANIFEST_DIR")
+    );
     stdout(Command::new("tar").args(["-xf", &fixture, "-C", &cluster.str("")]));
     for node in ALL {
         let file = cluster.home(node) + "/node.json";
@@ -25,12 +28,19 @@ fn unpack(release: &str) -> Option<Cluster> {
 }
 
 fn verify(socket: &str, seed: &str, size: &str) {
-    bench(socket, &format!("--verify-only --seed {seed} --bs 4K --size {size}"));
+    bench(
+        socket,
+        &format!("--verify-only --seed {seed} --bs 4K --size {size}"),
+    );
 }
 
 /// Reads all that the fixture's list of contents names.
 fn check_contents(cluster: &Cluster) {
-    let repository = format!("--repository {} --password-file {}", cluster.str("repository"), cluster.str("password"));
+    let repository = format!(
+        "--repository {} --password-file {}",
+        cluster.str("repository"),
+        cluster.str("password")
+    );
     for line in fs::read_to_string(cluster.str("contents")).unwrap().lines() {
         let [kind, name, seed, size] = words(line)[..] else {
             panic!("{line}")
@@ -41,11 +51,21 @@ fn check_contents(cluster: &Cluster) {
                 verify(&cluster.attach(1, name), seed, size);
                 continue;
             }
-            "snapshot" => cluster.run(1, &words(&format!("volume clone {name} {copy} --snapshot before"))),
-            "backup" => cluster.run(1, &words(&format!("backup restore {name} --only {name} --name {copy} --copies 1 {repository}"))),
+            "snapshot" => cluster.run(
+                1,
+                &words(&format!("volume clone {name} {copy} --snapshot before")),
+            ),
+            "backup" => cluster.run(
+                1,
+                &words(&format!(
+                    "backup restore {name} --only {name} --name {copy} --copies 1 {repository}"
+                )),
+            ),
             "standby" => {
                 let snapshots = cluster.json(1, &["snapshot", "list", name, "--is-volume"]);
-                let point = each(&snapshots["snapshots"]).last().unwrap()["name"].as_str().unwrap();
+                let point = each(&snapshots["snapshots"]).last().unwrap()["name"]
+                    .as_str()
+                    .unwrap();
                 cluster.run(1, &["volume", "clone", name, &copy, "--snapshot", point])
             }
             _ => panic!("{line}"),
@@ -64,19 +84,31 @@ fn open(cluster: &mut Cluster, nodes: &[usize]) {
         });
     }
     cluster.wait(1, "the disks are open", |status| {
-        each(&status["disks"]).filter(|disk| disk["state"] == "online").count() >= nodes.len()
+        each(&status["disks"])
+            .filter(|disk| disk["state"] == "online")
+            .count()
+            >= nodes.len()
     });
 }
 
 fn check_standalone_node(cluster: &Cluster) {
     let path = |name: &str| cluster.str(&format!("alone/{name}"));
-    let node = Node::start(&["--state", &path("state"), "--disk", &path("a.img"), "--disk", &path("b.img")]);
+    let node = Node::start(&[
+        "--state",
+        &path("state"),
+        "--disk",
+        &path("a.img"),
+        "--disk",
+        &path("b.img"),
+    ]);
     node.run(&["volume", "attach", "v", "--socket", &path("v.sock")]);
     verify(&path("v.sock"), "1", "16K");
 }
 
 fn with_all_nodes(release: &str) {
-    let Some(mut cluster) = unpack(release) else { return };
+    let Some(mut cluster) = unpack(release) else {
+        return;
+    };
     check_standalone_node(&cluster);
     open(&mut cluster, &ALL);
     cluster.wait_whole(1);
@@ -89,16 +121,21 @@ fn with_all_nodes(release: &str) {
 }
 
 fn without_a_node(release: &str) {
-    let Some(mut cluster) = unpack(release) else { return };
+    let Some(mut cluster) = unpack(release) else {
+        return;
+    };
     cluster.launch(1);
     cluster.launch(3);
     // The last release has a format in which nodes serve, and keeps it until the lost node is removed.
     if !release.contains("0.5.0") {
-        let disks = |cluster: &Cluster| [1, 3].map(|node| blake3::hash(&fs::read(cluster.disk(node)).unwrap()));
+        let disks =
+            |cluster: &Cluster| [1, 3].map(|node| blake3::hash(&fs::read(cluster.disk(node)).unwrap()));
         let before = disks(&cluster);
         wait("the node says whom it waits for", || {
             let log = cluster.log(1);
-            log.lines().any(|line| line.contains("--upgrade-without n2") && !line.contains("n3")).then_some(())
+            log.lines()
+                .any(|line| line.contains("--upgrade-without n2") && !line.contains("n3"))
+                .then_some(())
         });
         assert_eq!(disks(&cluster), before, "a node that waits has changed its disk");
         cluster.kill(3);
@@ -107,7 +144,11 @@ fn without_a_node(release: &str) {
     }
     wait("the two nodes serve", || {
         let status = cluster.try_status(1)?;
-        (each(&status["disks"]).filter(|disk| disk["state"] == "online").count() >= 2).then_some(())
+        (each(&status["disks"])
+            .filter(|disk| disk["state"] == "online")
+            .count()
+            >= 2)
+            .then_some(())
     });
     check_contents(&cluster);
     open(&mut cluster, &[2]);
@@ -115,7 +156,9 @@ fn without_a_node(release: &str) {
 }
 
 fn rescued(release: &str) {
-    let Some(mut cluster) = unpack(release) else { return };
+    let Some(mut cluster) = unpack(release) else {
+        return;
+    };
     cluster.lose(&ALL);
     cluster.rescue_all(&cluster.str("key"));
     cluster.come_back(&ALL);

@@ -52,7 +52,9 @@ fn a_linux_guest_keeps_its_data_through_an_upgrade_the_way_back_and_the_upgrade_
 
     std::fs::remove_file(&installed).unwrap();
     install(&installed, 1);
-    [1, 2].into_iter().for_each(|node| restart_in_place(&cluster, node));
+    [1, 2]
+        .into_iter()
+        .for_each(|node| restart_in_place(&cluster, node));
     // One node goes back in place, and the other by an ordinary restart.
     std::fs::remove_file(&installed).unwrap();
     std::fs::copy(&old, &installed).unwrap();
@@ -84,7 +86,10 @@ fn a_node_that_goes_back_too_late_is_named_and_its_volumes_fail_over() {
     cluster.launch_with(3, &old);
     cluster.wait(1, "the node is named, and has lost its volume", |status| {
         let owner = status["volumes"][0]["owner"].as_str();
-        status.to_string().contains("node n3 runs a program that is too old") && matches!(owner, Some("n1" | "n2"))
+        status
+            .to_string()
+            .contains("node n3 runs a program that is too old")
+            && matches!(owner, Some("n1" | "n2"))
     });
     cluster.kill(3);
     cluster.restart(3);

@@ -106,87 +106,87 @@ fn scheduled_backups_are_tasks_on_their_owners_side_by_side() {
 mod slow {
     use super::*;
 
-#[test]
-fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
-    let place = Place::new();
-    let node = found(&place, "n1");
-    let define = |name: &str| {
-        std::fs::write(place.path(name), name.repeat(1 << 20)).unwrap();
-        node.run(&words(&format!(
-            "volume create {name} --copies 1 --format raw --from {}",
-            place.str(name)
-        )));
-        let definition = format!(
-            "name = '{name}'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n[[volumes]]\nname = '{name}'\n"
+    #[test]
+    fn all_vms_are_backed_up_at_a_local_time_or_an_interval_also_later_ones() {
+        let place = Place::new();
+        let node = found(&place, "n1");
+        let define = |name: &str| {
+            std::fs::write(place.path(name), name.repeat(1 << 20)).unwrap();
+            node.run(&words(&format!(
+                "volume create {name} --copies 1 --format raw --from {}",
+                place.str(name)
+            )));
+            let definition = format!(
+                "name = '{name}'\nmemory = '64M'\n[boot]\nkernel = '/kernel'\n[[volumes]]\nname = '{name}'\n"
+            );
+            std::fs::write(place.path("vm.toml"), definition).unwrap();
+            node.run(&["vm", "define", &place.str("vm.toml")]);
+        };
+        define("a");
+        define("x");
+        std::fs::write(place.path("password"), PASSWORD).unwrap();
+        let all = format!(
+            "backup schedule --all --repository {} --password-file {}",
+            place.str("repository"),
+            place.str("password")
         );
-        std::fs::write(place.path("vm.toml"), definition).unwrap();
-        node.run(&["vm", "define", &place.str("vm.toml")]);
-    };
-    define("a");
-    define("x");
-    std::fs::write(place.path("password"), PASSWORD).unwrap();
-    let all = format!(
-        "backup schedule --all --repository {} --password-file {}",
-        place.str("repository"),
-        place.str("password")
-    );
-    node.refuses(
-        &words(&format!("{all} --daily 7 --at 2:00 --zone Berlin")),
-        "Europe/Berlin",
-    );
-    assert!(!place.path("repository").exists());
+        node.refuses(
+            &words(&format!("{all} --daily 7 --at 2:00 --zone Berlin")),
+            "Europe/Berlin",
+        );
+        assert!(!place.path("repository").exists());
 
-    let in_india = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(330);
-    let at = (in_india - jiff::SignedDuration::from_hours(1)).strftime("%H:%M");
-    let said = node.run(&words(&format!(
-        "{all} --daily 7 --monthly 12 --at {at} --zone Asia/Kolkata --except x"
-    )));
-    assert!(
-        said.contains(&format!(
-            "at {at} Asia/Kolkata, keeping 7 daily, 12 monthly; except x"
-        )),
-        "{said}"
-    );
-    define("b");
-    wait("both VMs wait for their time", || {
-        let settings = node.json(&words("backup schedule"));
-        (each(&settings["schedules"])
-            .filter(|one| one["since"].is_u64())
-            .count()
-            == 2)
-            .then_some(())
-    });
-    assert_eq!(node.json(&words("task list")), json!([]));
+        let in_india = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(330);
+        let at = (in_india - jiff::SignedDuration::from_hours(1)).strftime("%H:%M");
+        let said = node.run(&words(&format!(
+            "{all} --daily 7 --monthly 12 --at {at} --zone Asia/Kolkata --except x"
+        )));
+        assert!(
+            said.contains(&format!(
+                "at {at} Asia/Kolkata, keeping 7 daily, 12 monthly; except x"
+            )),
+            "{said}"
+        );
+        define("b");
+        wait("both VMs wait for their time", || {
+            let settings = node.json(&words("backup schedule"));
+            (each(&settings["schedules"])
+                .filter(|one| one["since"].is_u64())
+                .count()
+                == 2)
+                .then_some(())
+        });
+        assert_eq!(node.json(&words("task list")), json!([]));
 
-    assert!(
-        node.run(&words("backup schedule x --weekly 4"))
-            .contains("7 daily, 4 weekly, 12 monthly")
-    );
-    node.run(&words("backup schedule x --off"));
-    node.run(&words("vm delete a"));
-    node.run(&words(
-        "backup schedule --all --every 1m --last 1 --daily 0 --monthly 0",
-    ));
-    let [_, done] = [1, 2].map(|count| {
-        wait("a run", || {
-            Some(runs(&node.json(&words("task list")), "done")).filter(|done| done.len() >= count)
-        })
-    });
-    assert!(
-        node.run(&words("backup schedule --all --off"))
-            .contains("no schedules")
-    );
-    let result =
-        |run: usize| node.json(&["task", "show", done[run]["id"].as_str().unwrap()])["result"].clone();
-    assert_eq!([0, 1].map(|run| result(run)["read"].clone()), [1 << 20, 0]);
-    let (list, first) = (node.json(&words("backup list")), result(0));
-    assert!(first["backup"]["id"].is_string());
-    assert!(
-        each(&list).all(|kept| kept["name"] == "b" && kept["id"] != first["backup"]["id"]),
-        "{list}"
-    );
-    node.run(&words("backup restore b --name copy"));
-    node.run(&["volume", "export", "copy", &place.str("copy.raw")]);
-    super::super::assert_equal(&place.str("b"), &place.str("copy.raw"));
-}
+        assert!(
+            node.run(&words("backup schedule x --weekly 4"))
+                .contains("7 daily, 4 weekly, 12 monthly")
+        );
+        node.run(&words("backup schedule x --off"));
+        node.run(&words("vm delete a"));
+        node.run(&words(
+            "backup schedule --all --every 1m --last 1 --daily 0 --monthly 0",
+        ));
+        let [_, done] = [1, 2].map(|count| {
+            wait("a run", || {
+                Some(runs(&node.json(&words("task list")), "done")).filter(|done| done.len() >= count)
+            })
+        });
+        assert!(
+            node.run(&words("backup schedule --all --off"))
+                .contains("no schedules")
+        );
+        let result =
+            |run: usize| node.json(&["task", "show", done[run]["id"].as_str().unwrap()])["result"].clone();
+        assert_eq!([0, 1].map(|run| result(run)["read"].clone()), [1 << 20, 0]);
+        let (list, first) = (node.json(&words("backup list")), result(0));
+        assert!(first["backup"]["id"].is_string());
+        assert!(
+            each(&list).all(|kept| kept["name"] == "b" && kept["id"] != first["backup"]["id"]),
+            "{list}"
+        );
+        node.run(&words("backup restore b --name copy"));
+        node.run(&["volume", "export", "copy", &place.str("copy.raw")]);
+        super::super::assert_equal(&place.str("b"), &place.str("copy.raw"));
+    }
 }

@@ -1,6 +1,6 @@
 //! Builds the initial file system of the drill's Linux guest from this machine's BusyBox and fio, and the kernel's modules.
 
-use std::collections::{BTreeMap, };
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -92,7 +92,7 @@ impl ImportVm {
         let read = std::fs::File::open(from)
             .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
         read.with_context(|| format!("{from} can not be read"))?;
-        let (vm, spec, mut plan) = self.plan(parse, &bytes, from, &status)?;
+        let (vm, spec, mut plan) = self.plan(parse, &bytes, from)?;
         for (disk, listed) in vm.disks.iter().zip(&mut plan.disks) {
             if let Some(Ok(path)) = disk.file.as_ref().map(|file| self.find(from, &vm, disk, file)) {
                 let is_given = self.disks.contains_key(&disk.key);
@@ -117,29 +117,18 @@ impl ImportVm {
         );
         let archive = Archive::open(from, caller)?;
         let status = target.cluster()?.status()?;
-        let (vm, spec, plan) = self.plan(ovf::parse, &archive.description(caller)?, &from.name(), &status)?;
+        let (vm, spec, plan) = self.plan(ovf::parse, &archive.description(caller)?, &from.name())?;
         let open = |_: &Disk, file: &str, reading: Reading<'_>| archive.disk(file, reading, caller);
         self.make((&vm, &spec, plan), &status, open, target, caller)
     }
 
     /// What the import of an OVA with this description would make.
-    pub(crate) fn preview(
-        &self,
-        description: &[u8],
-        file: &str,
-        status: &ClusterStatus,
-    ) -> Result<(VmSpec, ImportPlan)> {
-        self.plan(ovf::parse, description, file, status)
+    pub(crate) fn preview(&self, description: &[u8], file: &str) -> Result<(VmSpec, ImportPlan)> {
+        self.plan(ovf::parse, description, file)
             .map(|(_, spec, plan)| (spec, plan))
     }
 
-    fn plan(
-        &self,
-        parse: Parser,
-        bytes: &[u8],
-        file: &str,
-        status: &ClusterStatus,
-    ) -> Result<(Description, VmSpec, ImportPlan)> {
+    fn plan(&self, parse: Parser, bytes: &[u8], file: &str) -> Result<(Description, VmSpec, ImportPlan)> {
         let read = || {
             ensure!(!bytes.is_empty(), "it is empty");
             let (text, is_garbled) = description::decode(bytes)?;
@@ -162,7 +151,7 @@ impl ImportVm {
             });
             vm.dropped
                 .extend(unwanted.map(|disk| format!("the disk {}", disk.key)));
-            plan::plan(&vm, file, &self.choices, status).map(|(spec, plan)| (vm, spec, plan))
+            plan::plan(&vm, file, &self.choices).map(|(spec, plan)| (vm, spec, plan))
         };
         read().with_context(|| format!("{file} can not be imported"))
     }
@@ -365,7 +354,7 @@ pub fn fuzz_description(data: &[u8]) {
     let mut import = ImportVm::default();
     import.choices.networks.insert("*".into(), "lan".into());
     for (_, parse) in PARSERS {
-        if let Ok((_, mut spec, plan)) = import.plan(parse, data, "a", &ClusterStatus::default()) {
+        if let Ok((_, mut spec, plan)) = import.plan(parse, data, "a") {
             spec.unplace();
             assert_eq!(
                 VmSpec::parse_unplaced(&plan.definition).ok().as_ref(),

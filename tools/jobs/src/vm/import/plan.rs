@@ -227,11 +227,7 @@ fn warn(spec: &VmSpec, vm: &Description, warnings: &mut Vec<String>) {
 }
 
 /// The VM's disks are in the order of the description. `file` is the name of what is imported.
-pub(super) fn plan(
-    vm: &Description,
-    file: &str,
-    choices: &ImportChoices,
-) -> Result<(VmSpec, ImportPlan)> {
+pub(super) fn plan(vm: &Description, file: &str, choices: &ImportChoices) -> Result<(VmSpec, ImportPlan)> {
     let stem = || name_like(file.rsplit('/').next()?.split('.').next()?);
     let name = choices
         .name

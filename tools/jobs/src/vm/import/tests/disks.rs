@@ -62,7 +62,7 @@ impl Dir {
                 None => std::fs::read(from).unwrap(),
             };
             let parse = parser(from).unwrap_or(ovf::parse);
-            let (vm, _, mut plan) = job.plan(parse, &bytes, from, &ClusterStatus::default()).unwrap();
+            let (vm, _, mut plan) = job.plan(parse, &bytes, from).unwrap();
             let open = |disk: &Disk, file: &str, reading: Reading<'_>| match &archive {
                 Some(archive) => archive.disk(file, reading, caller),
                 None => job.open_file(from, disk, &job.find(from, &vm, disk, file)?, reading, caller),

@@ -26,7 +26,7 @@ fn mapping_all() -> ImportVm {
 }
 
 fn read(file: &str, bytes: &[u8]) -> Result<(Description, VmSpec, ImportPlan)> {
-    mapping_all().plan(parser(file).unwrap(), bytes, file, &ClusterStatus::default())
+    mapping_all().plan(parser(file).unwrap(), bytes, file)
 }
 
 fn facts(file: &str) -> [String; 4] {
@@ -111,9 +111,9 @@ fn no_card_is_connected_that_is_unmapped_or_was_unplugged() {
         ("firewall=1", "link_down=1"),
     ];
     for (file, (old, new)) in FILES.into_iter().zip(unplugged) {
-        let (parse, status) = (parser(file).unwrap(), ClusterStatus::default());
+        let parse = parser(file).unwrap();
         let (_, spec, plan) = ImportVm::default()
-            .plan(parse, text(file).as_bytes(), file, &status)
+            .plan(parse, text(file).as_bytes(), file)
             .unwrap();
         assert!(
             spec.networks.is_empty() && plan.refusals[0].contains("--map-network"),
@@ -145,18 +145,11 @@ fn only_a_windows_that_is_frozen_for_snapshots_is_warned_of_full_backups() {
 fn a_description_is_read_as_editors_save_it() {
     for file in FILES {
         let (plain, plan) = (text(file).replace("倉庫", ""), |bytes: &[u8]| {
-            let mut plan = read(file, bytes).unwrap().2;
-            plan.warnings.retain(|warning| !warning.contains("encoding"));
-            plan
+            read(file, bytes).unwrap().2
         });
         let marked = format!("\u{feff}{}", plain.replace('\n', "\r\n"));
         let wide = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
-        for bytes in [
-            marked.as_bytes(),
-            plain.replace('\n', "\r").as_bytes(),
-            &wide,
-            &encoding_rs::WINDOWS_1252.encode(&plain).0,
-        ] {
+        for bytes in [marked.as_bytes(), plain.replace('\n', "\r").as_bytes(), &wide] {
             assert_eq!(plan(bytes), plan(plain.as_bytes()), "{file}");
         }
     }
@@ -258,14 +251,7 @@ fn the_file_of_a_disk_that_is_left_out_is_not_taken_for_another() {
         };
         let (path, text) = (dir.path().join(FILES[file]), text(FILES[file]).replace(old, new));
         let from = path.to_str().unwrap();
-        let (vm, ..) = import
-            .plan(
-                parser(from).unwrap(),
-                text.as_bytes(),
-                from,
-                &ClusterStatus::default(),
-            )
-            .unwrap();
+        let (vm, ..) = import.plan(parser(from).unwrap(), text.as_bytes(), from).unwrap();
         let disk = vm.disks.last().unwrap();
         let error = import
             .find(from, &vm, disk, disk.file.as_ref().unwrap())

@@ -10,9 +10,8 @@ fn changed(file: &str, changes: &[(&str, &str)]) -> (VmSpec, ImportPlan) {
         assert!(text.contains(old), "{old}");
         text.replace(old, new)
     });
-    let status = ClusterStatus::default();
     let (_, spec, plan) = mapping_all()
-        .plan(parser(file).unwrap(), text.as_bytes(), file, &status)
+        .plan(parser(file).unwrap(), text.as_bytes(), file)
         .unwrap();
     (spec, plan)
 }
