@@ -6,7 +6,8 @@ use unibody_dataplane::disk::encrypted::EncryptedDisk;
 use unibody_dataplane::disk::faulty::{FaultHandle, FaultyDisk};
 use unibody_dataplane::disk::open::OpenDisk;
 use unibody_dataplane::disk::spec::{Backend, DiskSpec};
-use unibody_dataplane::disk::{Disk, DiskKind, IoError};
+use unibody_dataplane::disk::xts::Xts;
+use unibody_dataplane::disk::{BlockIo, Disk, DiskKind, IoError};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
 use unibody_dataplane::plane::{DiskIndex, DiskService, DiskUp};
 use unibody_dataplane::replica::ChunkRef;
@@ -118,31 +119,7 @@ pub(crate) fn open(
     let info = disk.info().clone();
     let boot = BootId(random());
     if info.kind == DiskKind::Null {
-        let (uuid, power) = (DiskUuid(random()), PowerId(random()));
-        let (bytes, kind) = (info.bytes, info.kind);
-        let service = DiskService::Null;
-        return Ok(Opened {
-            uuid,
-            boot,
-            power,
-            bytes,
-            free: bytes,
-            // A null disk has no chunk table.
-            replicas_max: SEALED_MAX as u64,
-            lacks_log: false,
-            is_encrypted: false,
-            write_cache: None,
-            growth: None,
-            position: Position::default(),
-            kind,
-            inline: true,
-            service,
-            faults: None,
-            notices: Vec::new(),
-            chunks: Vec::new(),
-            contents: DiskContents::default(),
-            ledger: Summary::default(),
-        });
+        return Ok(null_disk(info.bytes, boot));
     }
     let memory = info.kind == DiskKind::Memory;
     if !memory {
@@ -152,16 +129,7 @@ pub(crate) fn open(
         .blocks()
         .ok_or_else(|| DiskError::NotAFile(name.to_owned()))?;
     if memory {
-        let options = FormatOptions {
-            uuid: DiskUuid(random()),
-            journal_bytes: None,
-            force: true,
-            already_zero: true,
-        };
-        Store::format(blocks, &options).map_err(|source| DiskError::Format {
-            name: name.to_owned(),
-            source,
-        })?;
+        format_memory(name, blocks)?;
     }
     let unlock = |label: Label, blocks| Ok((label, label.unlock(blocks, keying.masters)?));
     let unlocked = Label::find(blocks)
@@ -217,31 +185,9 @@ pub(crate) fn open(
         Label::repair(device);
     }
     let growth = file_path(spec).and_then(|path| Growth::of(path, disk.blocks()?));
-    let no_memory = |source| DiskError::System {
-        doing: "allocating memory for",
-        name: name.to_owned(),
-        source,
-    };
-    let device = disk.into_disk(true).map_err(no_memory)?;
-    let (device, handle): (Box<dyn Disk>, _) = if faults {
-        let (device, handle) = FaultyDisk::new(device);
-        (Box::new(device), Some(handle))
-    } else {
-        (device, None)
-    };
-    let device = match unlocked {
-        Some((label, xts)) => {
-            Box::new(EncryptedDisk::new(device, xts, label.inner_bytes()).map_err(no_memory)?)
-        }
-        None => device,
-    };
-    let full = full.then(|| {
-        format!(
-            "{name}: its file system has no space for its journal: free some, or the disk will fail when it writes to the journal"
-        )
-    });
-    let damage = report.damage.iter().map(|damage| format!("{name}: {damage}"));
-    let notices = damage.chain(full).collect();
+    let cipher = unlocked.map(|(label, xts)| (xts, label.inner_bytes()));
+    let (device, handle) = wrap(name, disk, faults, cipher)?;
+    let notices = notices(name, &report, full);
     Ok(Opened {
         chunks: store.chunks().collect(),
         contents: DiskContents::read(&store),
@@ -268,4 +214,82 @@ pub(crate) fn open(
         faults: handle,
         notices,
     })
+}
+
+/// The device for a reactor, with injected faults if they are asked for, and with a cipher over so many bytes.
+fn wrap(
+    name: &str,
+    disk: OpenDisk,
+    faults: bool,
+    cipher: Option<(Xts, u64)>,
+) -> Result<(Box<dyn Disk>, Option<FaultHandle>), DiskError> {
+    let no_memory = |source| DiskError::System {
+        doing: "allocating memory for",
+        name: name.to_owned(),
+        source,
+    };
+    let device = disk.into_disk(true).map_err(no_memory)?;
+    let (device, handle): (Box<dyn Disk>, _) = if faults {
+        let (device, handle) = FaultyDisk::new(device);
+        (Box::new(device), Some(handle))
+    } else {
+        (device, None)
+    };
+    let device = match cipher {
+        Some((xts, bytes)) => Box::new(EncryptedDisk::new(device, xts, bytes).map_err(no_memory)?),
+        None => device,
+    };
+    Ok((device, handle))
+}
+
+/// What an operator has to know about an opened disk. `full`: its journal could not be reserved.
+fn notices(name: &str, report: &OpenReport, full: bool) -> Vec<String> {
+    let full = full.then(|| {
+        format!(
+            "{name}: its file system has no space for its journal: free some, or the disk will fail when it writes to the journal"
+        )
+    });
+    let damage = report.damage.iter().map(|damage| format!("{name}: {damage}"));
+    damage.chain(full).collect()
+}
+
+fn format_memory(name: &str, blocks: &mut dyn BlockIo) -> Result<(), DiskError> {
+    let options = FormatOptions {
+        uuid: DiskUuid(random()),
+        journal_bytes: None,
+        force: true,
+        already_zero: true,
+    };
+    Store::format(blocks, &options).map_err(|source| DiskError::Format {
+        name: name.to_owned(),
+        source,
+    })?;
+    Ok(())
+}
+
+/// A disk that keeps nothing, for benchmarks.
+fn null_disk(bytes: u64, boot: BootId) -> Opened {
+    let (uuid, power) = (DiskUuid(random()), PowerId(random()));
+    Opened {
+        uuid,
+        boot,
+        power,
+        bytes,
+        free: bytes,
+        // A null disk has no chunk table.
+        replicas_max: SEALED_MAX as u64,
+        lacks_log: false,
+        is_encrypted: false,
+        write_cache: None,
+        growth: None,
+        position: Position::default(),
+        kind: DiskKind::Null,
+        inline: true,
+        service: DiskService::Null,
+        faults: None,
+        notices: Vec::new(),
+        chunks: Vec::new(),
+        contents: DiskContents::default(),
+        ledger: Summary::default(),
+    }
 }

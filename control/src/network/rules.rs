@@ -97,6 +97,10 @@ pub(super) fn drop_unmarked(key: Key) -> String {
 }
 
 /// Replaces the rules of a NAT network.
+#[expect(
+    clippy::too_many_lines,
+    reason = "most of it is one ruleset of nftables, which is read as a whole"
+)]
 pub(super) fn nat(key: Key, nat: &Nat, around: &Surroundings) -> String {
     let (table, bridge, tunnel) = (key.table(), key.bridge(), key.tunnel());
     let (group, mac, subnet) = (key.group(), key.gateway_mac(), nat.subnet);

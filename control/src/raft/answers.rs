@@ -9,12 +9,12 @@ use unibody_dataplane::wire::handshake::Purpose;
 
 use unibody_state::{Command, NodeId};
 
-use super::Snapshot;
 use super::core::Core;
 use super::machine::{Machine, Request};
 use super::net::{self, Call, Reply};
 use super::processes::{Known, Process};
 use super::proposals::{CATCHING_UP, SHUNNED, Written};
+use super::{Snapshot, SnapshotMeta, Vote};
 use crate::envelope::check_format;
 use crate::trust::Connection;
 
@@ -49,6 +49,22 @@ impl Core {
             let _ = net::serve(connection, &self.me.keyring, Arc::clone(&self)).await;
         }
         self.inbound.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    async fn install_snapshot(&self, vote: Vote, meta: SnapshotMeta, tail: Vec<u8>) -> Reply {
+        // Raft stops for good if it cannot install a snapshot, so the snapshot is checked first.
+        let checked = tokio::task::spawn_blocking(move || (Machine::decode(&tail).err(), tail)).await;
+        match checked {
+            Ok((None, tail)) => {
+                let snapshot = Snapshot { meta, snapshot: tail };
+                match self.raft.install_full_snapshot(vote, snapshot).await {
+                    Ok(response) => Reply::Snapshot { vote: response.vote },
+                    Err(error) => Reply::Unknown(error.to_string()),
+                }
+            }
+            Ok((Some(why), _)) => Reply::Busy(why.to_string()),
+            Err(error) => Reply::Unknown(error.to_string()),
+        }
     }
 
     async fn answer_proposal(&self, request: Request) -> Reply {
@@ -110,21 +126,7 @@ impl net::Serve for Core {
                 Err(error) => unknown(&error),
             },
             Call::Snapshot { vote, .. } if vote.leader_id.node_id != from => foreign(),
-            Call::Snapshot { vote, meta, .. } => {
-                // Raft stops for good if it cannot install a snapshot, so the snapshot is checked first.
-                let checked = tokio::task::spawn_blocking(move || (Machine::decode(&tail).err(), tail)).await;
-                match checked {
-                    Ok((None, tail)) => {
-                        let snapshot = Snapshot { meta, snapshot: tail };
-                        match self.raft.install_full_snapshot(vote, snapshot).await {
-                            Ok(response) => Reply::Snapshot { vote: response.vote },
-                            Err(error) => unknown(&error),
-                        }
-                    }
-                    Ok((Some(why), _)) => Reply::Busy(why.to_string()),
-                    Err(error) => unknown(&error),
-                }
-            }
+            Call::Snapshot { vote, meta, .. } => self.install_snapshot(vote, meta, tail).await,
             Call::Propose { format, request } => match refuse_format(format) {
                 Some(reply) => reply,
                 None if matches!(request.command, Command::Keys(unibody_state::KeyCommand::Node(node, _)) if node != from) => {

@@ -294,6 +294,7 @@ impl State {
         applied
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn apply_uncounted(&mut self, command: &Command) -> Result<Applied, Refused> {
         let planned_for = |name, generation, config| storage::replica_moves::PlannedFor {
             name,

@@ -27,6 +27,10 @@ pub type Meta = [u8; META_MAX];
 /// Encodes a request into a header and `meta`. Returns the header, the length of `meta`, and the data to send (a
 /// payload and a block mask). Returns `None` if the request's chunk and `header` name different volumes, or if a value
 /// is out of range.
+#[expect(
+    clippy::too_many_lines,
+    reason = "one arm for each kind of request, on the path of a request"
+)]
 pub fn encode_request(
     header: &Header,
     request: &Request,
@@ -198,6 +202,10 @@ pub fn encode_request(
 ///
 /// # Errors
 /// The frame is not a request, the checksum of `meta` is wrong, or a value is out of range.
+#[expect(
+    clippy::too_many_lines,
+    reason = "one arm for each kind of request, on the path of a request"
+)]
 pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request, FrameError> {
     let layout = head.layout()?;
     assert_eq!(meta.len(), layout.meta, "`meta` should have the layout's length");
@@ -312,6 +320,10 @@ pub fn decode_request(head: &Head, meta: &[u8], data: Payload) -> Result<Request
 
 /// Encodes a reply, without its data, into a header and `meta`. For a read, pass its `span`, and in `present` the
 /// blocks that follow as data, by their index in the span. Returns `None` if the reply is too long for a frame.
+#[expect(
+    clippy::too_many_lines,
+    reason = "one arm for each kind of reply, on the path of a request"
+)]
 pub fn encode_reply(
     reply: &Reply,
     span: Option<&Span>,
@@ -452,6 +464,10 @@ pub fn encode_reply(
 ///
 /// # Errors
 /// The frame is not a reply, the checksum of `meta` is wrong, or a value is out of range.
+#[expect(
+    clippy::too_many_lines,
+    reason = "one arm for each kind of reply, on the path of a request"
+)]
 pub fn decode_reply(head: &Head, meta: &[u8], volume: VolumeId) -> Result<Reply, FrameError> {
     let layout = head.layout()?;
     assert_eq!(meta.len(), layout.meta, "`meta` should have the layout's length");

@@ -44,6 +44,10 @@ fn shape(dice: &mut Dice, base: *mut u8, len: usize) -> Vec<Seg> {
 
 /// Runs random reads, writes, zeroing, verifies and flushes, up to 64 at a time. If one of them changes a block, no other
 /// uses that block at the same time, as the store guarantees. All data and checksums must be those of the model.
+#[expect(
+    clippy::too_many_lines,
+    reason = "one loop, whose two halves share the slots and the model"
+)]
 pub fn random_run(rig: &mut Rig, seed: u64, rounds: usize) {
     const SLOTS: usize = 64;
     const ROOM: usize = EXTENT + BLOCK;

@@ -198,22 +198,7 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
             ));
         }
         // The reads of a mix can be checked only where an earlier job has written every block.
-        let fills = |other: &Job| {
-            let (theirs, ours) = (&other.work, &job.work);
-            let plain = Details {
-                read_back: other.details.read_back,
-                is_synchronous: other.details.is_synchronous,
-                refill: other.details.refill,
-                ..Details::default()
-            };
-            theirs.is_verified
-                && theirs.pattern == Pattern::Write
-                && !theirs.is_random
-                && other.stage < stage
-                && other.details == plain
-                && job.details.increment.is_none()
-                && (theirs.offset, theirs.size) == (ours.offset, ours.size)
-        };
+        let fills = |other: &Job| writes_all_of(other, &job);
         job.details.reads_blindly = job.work.pattern == Pattern::Mixed && !file.jobs.iter().any(fills);
         file.jobs.push(job);
         if file.jobs.len() > JOBS_MAX {
@@ -230,6 +215,24 @@ fn parse(text: &str) -> Result<JobFile, Vec<(usize, String)>> {
     file.notices.sort_unstable();
     file.notices.dedup();
     errors.is_empty().then_some(file).ok_or(errors)
+}
+
+/// Whether `other` writes every block of `job`, with checked content, before that begins.
+fn writes_all_of(other: &Job, job: &Job) -> bool {
+    let (theirs, ours) = (&other.work, &job.work);
+    let plain = Details {
+        read_back: other.details.read_back,
+        is_synchronous: other.details.is_synchronous,
+        refill: other.details.refill,
+        ..Details::default()
+    };
+    theirs.is_verified
+        && theirs.pattern == Pattern::Write
+        && !theirs.is_random
+        && other.stage < job.stage
+        && other.details == plain
+        && job.details.increment.is_none()
+        && (theirs.offset, theirs.size) == (ours.offset, ours.size)
 }
 
 #[cfg(test)]

@@ -251,6 +251,10 @@ fn verify(client: &mut Client, flight: &Flight, seed: u64) -> Result<()> {
 }
 
 /// Runs the loads, and returns a report for each.
+#[expect(
+    clippy::too_many_lines,
+    reason = "the polling loop is what is measured, and keeps its state in local variables"
+)]
 pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Result<Vec<Report>> {
     let pid = plan.server_pid.or_else(|| peer_pid(&plan.sockets[0]).ok());
     let (mut queues, mut lanes) = connect(plan)?;
@@ -367,21 +371,7 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
         }
     }
     bar.end();
-    // A job whose time has ended has not made its last flush yet.
-    let owing = lanes
-        .iter()
-        .filter(|lane| lane.owes_last_flush && !streams[lane.stream].load.details.is_null);
-    let mut owing = BTreeSet::from_iter(owing.map(|lane| lane.stream));
-    owing.extend(plan.ends_with_flush.then_some(0));
-    let began = Instant::now();
-    for queue in queues.iter_mut().filter(|_| !owing.is_empty()) {
-        queue.client.flush(0);
-        queue.client.finish(1)?;
-    }
-    for stream in owing {
-        let stream = &mut streams[stream];
-        stream.last_answer = stream.from + stream.elapsed() + began.elapsed();
-    }
+    flush_at_end(plan, &mut queues, &lanes, &mut streams)?;
     let (before, after) = (before.unwrap_or_default(), usages());
     let [server, own] = [0, 1].map(|of| {
         before[of]
@@ -397,6 +387,25 @@ pub(super) fn measure(plan: &Plan<'_>, turns: &mut Turns, mut bar: Bar) -> Resul
         ..stream.report
     });
     Ok(reports.collect())
+}
+
+/// A job whose time has ended has not made its last flush yet.
+fn flush_at_end(plan: &Plan<'_>, queues: &mut [Queue], lanes: &[Lane], streams: &mut [Stream]) -> Result<()> {
+    let owing = lanes
+        .iter()
+        .filter(|lane| lane.owes_last_flush && !streams[lane.stream].load.details.is_null);
+    let mut owing = BTreeSet::from_iter(owing.map(|lane| lane.stream));
+    owing.extend(plan.ends_with_flush.then_some(0));
+    let began = Instant::now();
+    for queue in queues.iter_mut().filter(|_| !owing.is_empty()) {
+        queue.client.flush(0);
+        queue.client.finish(1)?;
+    }
+    for stream in owing {
+        let stream = &mut streams[stream];
+        stream.last_answer = stream.from + stream.elapsed() + began.elapsed();
+    }
+    Ok(())
 }
 
 /// The process that listens on a socket.

@@ -131,6 +131,7 @@ impl Section {
         Ok(())
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each of fio's options")]
     pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         let Job { work, details, .. } = &mut self.job;
         let positive = |number: u64| Some(number).filter(|&number| number > 0);

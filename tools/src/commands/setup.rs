@@ -267,21 +267,7 @@ fn rescue(args: &WizardArgs, out: Out) -> Result<()> {
 pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     let dir = Path::new(&args.dir);
     let is_system = dir == Path::new(SYSTEM_DIR);
-    if is_system && !rustix::process::geteuid().is_root() {
-        bail!("only root can set up a node in {SYSTEM_DIR}: use sudo, or name another directory with --dir");
-    }
-    if dir.join("node.json").exists() {
-        bail!(
-            "{0} has a node already: see `unibody status --node-dir {0}`",
-            args.dir
-        );
-    }
-    if let Some(device) = formatted_devices().first().filter(|_| !args.witness) {
-        eprintln!(
-            "{} is a data disk of Unibody. If its cluster has lost its system disks or its majority, answer `rescue`.",
-            device.display()
-        );
-    }
+    check_machine(args, is_system)?;
     let question = "Token of the cluster to join, or nothing to create a cluster";
     let rescues = Cell::new(false);
     let token = ask(question, "", |answer| match answer {
@@ -338,23 +324,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     create.extend(disks.iter().flat_map(|disk| ["--disk", &disk.path]));
     create.extend(args.witness.then_some("--witness"));
     let encrypts = disks.iter().any(|disk| disk.format == Some(Format::Encrypt));
-    let erased = Vec::from_iter(
-        disks
-            .iter()
-            .filter(|disk| disk.format.is_some())
-            .map(|disk| disk.path.as_str()),
-    );
-    let mut steps = Vec::new();
-    if !erased.is_empty() {
-        steps.push(
-            [
-                &["unibody", "disk", "format"],
-                &erased[..],
-                encrypts.then_some("--encrypt").as_slice(),
-            ]
-            .concat(),
-        );
-    }
+    let mut steps = Vec::from_iter(format_step(&disks, encrypts));
     steps.push(create);
     steps.extend(start.then(|| vec!["systemctl", "enable", "--now", "unibody"]));
     eprintln!("");
@@ -369,15 +339,7 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
     let exports = token.is_empty() && (encrypts || start && output::confirm(question)?);
     let key = exports.then(|| export_key(dir, start)).transpose();
     let key = key.context("the node is set up, but has no recovery key: run `unibody cluster recovery-key > FILE` before you store data")?;
-    match &key {
-        Some(key) => eprintln!(
-            "Keep this recovery key outside of the cluster. With a data disk it opens all data:\n\n{key}\n"
-        ),
-        None if token.is_empty() => eprintln!(
-            "Once the node runs, `unibody cluster recovery-key > FILE` lets you recover from the loss of its system disk."
-        ),
-        None => {}
-    }
+    tell_of_key(key.as_deref(), token.is_empty());
     let join = join_token(dir)?.to_string();
     let state = match start {
         true => "runs: see `unibody status`".to_owned(),
@@ -401,6 +363,46 @@ pub(crate) fn run(args: &WizardArgs, out: Out) -> Result<()> {
         &text,
         &serde_json::json!({ "node": name, "address": address, "join": join, "running": start, "web": web, "recovery_key": key }),
     )
+}
+
+/// Refuses a directory that cannot get a node, and points out a disk that may need a rescue.
+fn check_machine(args: &WizardArgs, is_system: bool) -> Result<()> {
+    if is_system && !rustix::process::geteuid().is_root() {
+        bail!("only root can set up a node in {SYSTEM_DIR}: use sudo, or name another directory with --dir");
+    }
+    if Path::new(&args.dir).join("node.json").exists() {
+        bail!(
+            "{0} has a node already: see `unibody status --node-dir {0}`",
+            args.dir
+        );
+    }
+    if let Some(device) = formatted_devices().first().filter(|_| !args.witness) {
+        eprintln!(
+            "{} is a data disk of Unibody. If its cluster has lost its system disks or its majority, answer `rescue`.",
+            device.display()
+        );
+    }
+    Ok(())
+}
+
+fn tell_of_key(key: Option<&str>, is_first_node: bool) {
+    match key {
+        Some(key) => eprintln!(
+            "Keep this recovery key outside of the cluster. With a data disk it opens all data:\n\n{key}\n"
+        ),
+        None if is_first_node => eprintln!(
+            "Once the node runs, `unibody cluster recovery-key > FILE` lets you recover from the loss of its system disk."
+        ),
+        None => {}
+    }
+}
+
+/// The command that formats the disks which need it, if there are any.
+fn format_step(disks: &[Disk], encrypts: bool) -> Option<Vec<&str>> {
+    let erased = disks.iter().filter(|disk| disk.format.is_some());
+    let erased = Vec::from_iter(erased.map(|disk| disk.path.as_str()));
+    let flag = encrypts.then_some("--encrypt");
+    (!erased.is_empty()).then(|| [&["unibody", "disk", "format"], &erased[..], flag.as_slice()].concat())
 }
 
 #[cfg(test)]

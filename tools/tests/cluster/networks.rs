@@ -210,16 +210,22 @@ fn a_nat_network_spans_nodes_is_guarded_and_repaired_and_leaves_nothing_behind()
     wait_until("the bridge is back", || passes(&web.udp(0), &db.udp(0)));
     web.resolves("db", &db);
 
+    delete_all(&cluster);
+    must(&first, "ip link show dev ubr000000");
+}
+
+/// Deletes the two VMs and their network, of which the machines then have no trace.
+fn delete_all(cluster: &Cluster) {
+    let [first, second] = [1, 2].map(|machine| cluster.space(machine));
     cluster.refuses(1, &["network", "delete", "lab"], "db");
-    delete_vm(&cluster, "web");
+    delete_vm(cluster, "web");
     assert!(
         !must(&first, "ip link").contains("ubt"),
         "the tap ends with its VM"
     );
-    delete_vm(&cluster, "db");
+    delete_vm(cluster, "db");
     cluster.run(1, &["network", "delete", "lab"]);
     wait_until("the machines are clean", || is_clean(&first) && is_clean(&second));
-    must(&first, "ip link show dev ubr000000");
 }
 
 #[test]

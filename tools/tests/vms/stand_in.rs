@@ -111,17 +111,7 @@ fn the_adapter_of_cloud_hypervisor_speaks_its_api() {
     assert!(
         each(&listed[0]["features"]).all(|feature| feature != "move") && listed[0]["outdated"].is_string()
     );
-    let mut doctor = cluster.command(1, &["doctor"]);
-    let report = doctor
-        .env("UNIBODY_CLOUD_HYPERVISOR", program)
-        .output()
-        .unwrap()
-        .stdout;
-    assert!(
-        String::from_utf8(report)
-            .unwrap()
-            .contains("v48.0.0 has no live migration")
-    );
+    assert!(doctor_report(&cluster, program).contains("v48.0.0 has no live migration"));
     cluster.start_vm(1, "web").unwrap();
     assert!(
         cluster
@@ -135,4 +125,14 @@ fn the_adapter_of_cloud_hypervisor_speaks_its_api() {
         let shown = cluster.run(1, &["vm", "status", "web"]);
         shown.contains("too many vCPUs for this stand-in").then_some(())
     });
+}
+
+fn doctor_report(cluster: &Cluster, program: &str) -> String {
+    let mut doctor = cluster.command(1, &["doctor"]);
+    let report = doctor
+        .env("UNIBODY_CLOUD_HYPERVISOR", program)
+        .output()
+        .unwrap()
+        .stdout;
+    String::from_utf8(report).unwrap()
 }

@@ -236,255 +236,344 @@ pub(crate) fn arguments(
     version: (i64, i64),
     running: Option<&Hardware>,
 ) -> Vec<String> {
-    let mut args: Vec<String> = Vec::new();
-    let mut option = |name: &str, value: String| args.extend([format!("-{name}"), value]);
-    let memory = spec.memory.0 + extra_memory(accel, version);
-    let smp = processors(spec, accel, running);
-    let flags = match running {
-        Some(running) => running.board.flags().to_vec(),
-        None => cpu::new_flags(&spec.machine, accel, cpu::Maker::here()),
+    let mut line = Line {
+        args: Vec::new(),
+        spec,
+        dir,
+        passed,
+        running,
+        layout: spec.layout(),
     };
-    let cpu = cpu::option(spec, accel, &flags);
-    let accel = if accel == Accel::Kvm { "kvm" } else { "tcg" };
-    let machine = running.map_or("q35", |running| running.board.machine());
-    let bus_of = |id: &str| running.and_then(|running| running.buses.get(id)).cloned();
-    option("name", spec.name.clone());
-    let smm = if spec.boot.secure { ",smm=on" } else { "" };
-    option(
-        "machine",
-        format!("{machine},accel={accel},memory-backend=mem0{smm}"),
-    );
-    // A directly booted kernel has boot index 0, and QEMU refuses duplicate indices.
-    let boot_index = |kind, name: &str, index: usize| {
-        1 + spec.boot.rank(kind, name).unwrap_or(spec.boot.order.len()) * RANK_INDICES + index
-    };
-    option("cpu", cpu);
-    if let Some(uuid) = &spec.machine.uuid {
-        option("uuid", uuid.clone());
+    line.add_machine(accel, version);
+    line.add_serial_port();
+    line.add_firmware(firmware);
+    for port in root_ports(&line.layout, running) {
+        line.option("device", port);
     }
-    if spec.machine.windows || spec.machine.time_zone.is_some() {
-        option("rtc", "base=localtime,driftfix=slew".to_owned());
+    let sata_ports = line.add_disks(version);
+    line.add_nics();
+    line.add_cdroms(sata_ports);
+    line.add_last_slot();
+    line.args
+        .extend(["-nodefaults".to_owned(), "-no-user-config".to_owned()]);
+    line.args
+}
+
+/// A command line that is being built. The order of its devices must not change, since a migration's target builds it anew.
+struct Line<'a> {
+    args: Vec<String>,
+    spec: &'a VmSpec,
+    dir: &'a VmDir,
+    passed: &'a Passed,
+    running: Option<&'a Hardware>,
+    layout: Layout,
+}
+
+impl Line<'_> {
+    fn option(&mut self, name: &str, value: String) {
+        self.args.extend([format!("-{name}"), value]);
     }
-    option("smp", smp);
-    option("m", format!("{}K", memory >> 10));
-    option("object", memory::object(memory, passed.memory));
-    option("display", "none".to_owned());
-    option(
-        "qmp",
-        format!("unix:{},server=on,wait=off", escaped(&dir.api_socket())),
-    );
-    let mut log = spec.serial_log.clone().unwrap_or_else(|| dir.serial_log());
-    if let Some(fd) = passed.serial_log {
-        option("add-fd", format!("fd={fd},set=0"));
-        log = "/dev/fdset/0".into();
+
+    fn bus_of(&self, id: &str) -> Option<String> {
+        self.running?.buses.get(id).cloned()
     }
-    let socket = escaped(&dir.serial_socket());
-    option(
-        "chardev",
-        format!(
-            "socket,id=serial0,path={socket},server=on,wait=off,logfile={},logappend=on",
-            escaped(&log)
-        ),
-    );
-    option("serial", "chardev:serial0".to_owned());
-    for (flag, path) in [("kernel", &dir.kernel(spec)), ("initrd", &spec.boot.initramfs)] {
-        if let Some(path) = path {
-            option(flag, path.to_string_lossy().into_owned());
+
+    /// A directly booted kernel has boot index 0, and QEMU refuses duplicate indices.
+    fn boot_index(&self, kind: &str, name: &str, index: usize) -> usize {
+        let boot = &self.spec.boot;
+        1 + boot.rank(kind, name).unwrap_or(boot.order.len()) * RANK_INDICES + index
+    }
+
+    /// Adds the board, the processors, the memory and the monitor.
+    fn add_machine(&mut self, accel: Accel, version: (i64, i64)) {
+        let Line {
+            spec,
+            dir,
+            passed,
+            running,
+            ..
+        } = *self;
+        let memory = spec.memory.0 + extra_memory(accel, version);
+        let smp = processors(spec, accel, running);
+        let flags = match running {
+            Some(running) => running.board.flags().to_vec(),
+            None => cpu::new_flags(&spec.machine, accel, cpu::Maker::here()),
+        };
+        let cpu = cpu::option(spec, accel, &flags);
+        let accel = if accel == Accel::Kvm { "kvm" } else { "tcg" };
+        let machine = running.map_or("q35", |running| running.board.machine());
+        self.option("name", spec.name.clone());
+        let smm = if spec.boot.secure { ",smm=on" } else { "" };
+        self.option(
+            "machine",
+            format!("{machine},accel={accel},memory-backend=mem0{smm}"),
+        );
+        self.option("cpu", cpu);
+        if let Some(uuid) = &spec.machine.uuid {
+            self.option("uuid", uuid.clone());
+        }
+        if spec.machine.windows || spec.machine.time_zone.is_some() {
+            self.option("rtc", "base=localtime,driftfix=slew".to_owned());
+        }
+        self.option("smp", smp);
+        self.option("m", format!("{}K", memory >> 10));
+        self.option("object", memory::object(memory, passed.memory));
+        self.option("display", "none".to_owned());
+        self.option(
+            "qmp",
+            format!("unix:{},server=on,wait=off", escaped(&dir.api_socket())),
+        );
+    }
+
+    /// Adds the console, with its log.
+    fn add_serial_port(&mut self) {
+        let Line {
+            spec, dir, passed, ..
+        } = *self;
+        let mut log = spec.serial_log.clone().unwrap_or_else(|| dir.serial_log());
+        if let Some(fd) = passed.serial_log {
+            self.option("add-fd", format!("fd={fd},set=0"));
+            log = "/dev/fdset/0".into();
+        }
+        let socket = escaped(&dir.serial_socket());
+        self.option(
+            "chardev",
+            format!(
+                "socket,id=serial0,path={socket},server=on,wait=off,logfile={},logappend=on",
+                escaped(&log)
+            ),
+        );
+        self.option("serial", "chardev:serial0".to_owned());
+    }
+
+    /// Adds what the guest boots with, its TPM and its generation ID.
+    fn add_firmware(&mut self, firmware: Option<&Flash>) {
+        let Line {
+            spec, dir, passed, ..
+        } = *self;
+        for (flag, path) in [("kernel", &dir.kernel(spec)), ("initrd", &spec.boot.initramfs)] {
+            if let Some(path) = path {
+                self.option(flag, path.to_string_lossy().into_owned());
+            }
+        }
+        if let Some(path) = spec
+            .boot
+            .firmware
+            .as_ref()
+            .and_then(|firmware| firmware.qemu.as_ref())
+        {
+            self.option("bios", path.to_string_lossy().into_owned());
+        }
+        if let Some(Flash { code, .. }) = firmware {
+            let flash =
+                |unit: u8, path: &Path| format!("if=pflash,format=raw,unit={unit},file={}", escaped(path));
+            self.option("drive", flash(0, code) + ",readonly=on");
+            let variables = match spec.boot.variables {
+                Some(_) => format!("if=pflash,unit=1,{}", nbd(&dir.uefi_socket(), DISK_WAIT_SECONDS)),
+                None => flash(1, &dir.uefi_variables()),
+            };
+            self.option("drive", variables);
+        }
+        if spec.boot.secure {
+            self.option(
+                "global",
+                "driver=cfi.pflash01,property=secure,value=on".to_owned(),
+            );
+            // The firmware cannot resume from memory with SMM.
+            self.option("global", "ICH9-LPC.disable_s3=1".to_owned());
+        }
+        // These two are on no bus, so they must have no id: see `Hardware::buses`.
+        if let Some(fd) = passed.tpm {
+            self.option("chardev", format!("socket,id=tpm0,fd={fd}"));
+            self.option("tpmdev", "emulator,id=tpm0,chardev=tpm0".to_owned());
+            self.option("device", "tpm-crb,tpmdev=tpm0".to_owned());
+        }
+        if let Some(guid) = &spec.machine.generation {
+            self.option("device", format!("vmgenid,guid={guid}"));
         }
     }
-    if let Some(path) = spec
-        .boot
-        .firmware
-        .as_ref()
-        .and_then(|firmware| firmware.qemu.as_ref())
-    {
-        option("bios", path.to_string_lossy().into_owned());
-    }
-    if let Some(Flash { code, .. }) = firmware {
-        let flash =
-            |unit: u8, path: &Path| format!("if=pflash,format=raw,unit={unit},file={}", escaped(path));
-        option("drive", flash(0, code) + ",readonly=on");
-        let variables = match spec.boot.variables {
-            Some(_) => format!("if=pflash,unit=1,{}", nbd(&dir.uefi_socket(), DISK_WAIT_SECONDS)),
-            None => flash(1, &dir.uefi_variables()),
-        };
-        option("drive", variables);
-    }
-    if spec.boot.secure {
-        option(
-            "global",
-            "driver=cfi.pflash01,property=secure,value=on".to_owned(),
-        );
-        // The firmware cannot resume from memory with SMM.
-        option("global", "ICH9-LPC.disable_s3=1".to_owned());
-    }
-    // These two are on no bus, so they must have no id: see `Hardware::buses`.
-    if let Some(fd) = passed.tpm {
-        option("chardev", format!("socket,id=tpm0,fd={fd}"));
-        option("tpmdev", "emulator,id=tpm0,chardev=tpm0".to_owned());
-        option("device", "tpm-crb,tpmdev=tpm0".to_owned());
-    }
-    if let Some(guid) = &spec.machine.generation {
-        option("device", format!("vmgenid,guid={guid}"));
-    }
-    let layout = spec.layout();
-    for port in root_ports(&layout, running) {
-        option("device", port);
-    }
-    let (key, value) = reconnect(version);
-    let mut sata_ports = 0;
-    for (index, volume) in spec.volumes.iter().enumerate() {
-        let order = boot_index("disk", &volume.name, index);
-        if volume.bus == Bus::Sata {
-            let (id, nbd) = (
-                format!("sata{sata_ports}"),
-                nbd(&dir.sata_socket(sata_ports), DISK_WAIT_SECONDS),
-            );
-            option(
-                "drive",
-                format!("if=none,id={id},discard=unmap,werror=report,{nbd}"),
-            );
-            let serial = volume.serial();
-            option(
+
+    /// Adds the volumes and cloud-init's disk. Returns the number of SATA ports that they take.
+    fn add_disks(&mut self, version: (i64, i64)) -> usize {
+        let Line { spec, dir, .. } = *self;
+        let (key, value) = reconnect(version);
+        let mut sata_ports = 0;
+        for (index, volume) in spec.volumes.iter().enumerate() {
+            let order = self.boot_index("disk", &volume.name, index);
+            if volume.bus == Bus::Sata {
+                let (id, nbd) = (
+                    format!("sata{sata_ports}"),
+                    nbd(&dir.sata_socket(sata_ports), DISK_WAIT_SECONDS),
+                );
+                self.option(
+                    "drive",
+                    format!("if=none,id={id},discard=unmap,werror=report,{nbd}"),
+                );
+                let serial = volume.serial();
+                self.option(
                 "device",
                 format!(
                     "ide-hd,drive={id},bus=ide.{sata_ports},serial={serial},rotation_rate=1,{GEOMETRY},bootindex={order}"
                 ),
             );
-            sata_ports += 1;
-            continue;
+                sata_ports += 1;
+                continue;
+            }
+            let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
+            let port = self
+                .bus_of(&id)
+                .unwrap_or_else(|| port_id(address(&self.layout, self.layout.disks[index])));
+            self.option(
+                "chardev",
+                format!(
+                    "socket,id={chardev},path={},{key}={value}",
+                    escaped(&volume.socket)
+                ),
+            );
+            self.option(
+                "device",
+                format!(
+                    "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus={port},bootindex={order}",
+                    volume.queues
+                ),
+            );
         }
-        let (id, chardev) = (device_id(&volume.name), chardev_id(&volume.name));
-        let port = bus_of(&id).unwrap_or_else(|| port_id(address(&layout, layout.disks[index])));
-        option(
-            "chardev",
-            format!(
-                "socket,id={chardev},path={},{key}={value}",
-                escaped(&volume.socket)
+        if spec.cloud_init.is_some() {
+            let seed = escaped(&dir.seed());
+            self.option(
+                "drive",
+                format!("if=none,id=seed,format=raw,readonly=on,file={seed}"),
+            );
+            self.option(
+                "device",
+                "virtio-blk-pci,id=seed-disk,drive=seed,bus=seed-port,serial=cidata".to_owned(),
+            );
+        }
+        sata_ports
+    }
+
+    /// Adds the network interfaces.
+    fn add_nics(&mut self) {
+        let Line { spec, passed, .. } = *self;
+        for (index, network) in spec.networks.iter().enumerate() {
+            let mac = network
+                .mac
+                .as_ref()
+                .map(|mac| format!(",mac={mac}"))
+                .unwrap_or_default();
+            let tap = match passed.taps.get(index) {
+                Some(fd) => format!("fd={fd}"),
+                None => format!("ifname={},script=no,downscript=no", network.tap),
+            };
+            let vhost = match passed.vhosts.get(&index) {
+                Some(fd) => format!(",vhost=on,vhostfd={fd}"),
+                None if network.vhost => ",vhost=on".to_owned(),
+                None => String::new(),
+            };
+            self.option("netdev", format!("tap,id=net{index},{tap}{vhost}"));
+            let mtu = network
+                .mtu
+                .map(|mtu| format!(",host_mtu={mtu}"))
+                .unwrap_or_default();
+            let at = address(&self.layout, self.layout.nics[index]);
+            let (model, mtu) = match network.model {
+                NicModel::Virtio => ("virtio-net-pci", &*mtu),
+                NicModel::E1000e => ("e1000e", ""),
+                NicModel::Vmxnet3 => ("vmxnet3", ""),
+            };
+            let order = spec
+                .boot
+                .rank("network", "")
+                .map(|_| format!(",bootindex={}", self.boot_index("network", "", index)))
+                .unwrap_or_default();
+            self.option(
+                "device",
+                format!("{model},netdev=net{index}{mac}{mtu},addr={at:x}{order}"),
+            );
+        }
+    }
+
+    /// Adds the CD-ROM drives, behind the SATA disks.
+    fn add_cdroms(&mut self, sata_ports: usize) {
+        let Line {
+            spec, dir, running, ..
+        } = *self;
+        // By default after the disks: the firmware skips an empty disk, and boots it once a system is installed.
+        let drive = |line: &Self, index: usize, volume: &str, medium: &str| {
+            let (id, order) = (
+                cdrom_id(volume),
+                line.boot_index("cdrom", "", VOLUMES_MAX + index),
+            );
+            let bus = line
+                .bus_of(&id)
+                .unwrap_or_else(|| format!("ide.{}", sata_ports + index));
+            format!("ide-cd,id={id}{medium},bus={bus},bootindex={order}")
+        };
+        for (index, volume) in spec.cdroms.iter().enumerate() {
+            self.option(
+                "drive",
+                format!(
+                    "if=none,id=cd{index},media=cdrom,readonly=on,{}",
+                    nbd(&dir.cdrom_socket(index), CDROM_WAIT_SECONDS)
+                ),
+            );
+            self.option("device", drive(self, index, volume, &format!(",drive=cd{index}")));
+        }
+        let mut empty = match running {
+            Some(running) => Vec::from_iter(running.drives().map(|(volume, _)| volume)),
+            None => Vec::from_iter(
+                (spec.cdrom_drive && spec.cdroms.is_empty() && sata_ports < CDROMS_MAX).then_some(NO_MEDIUM),
             ),
-        );
-        option(
-            "device",
-            format!(
-                "vhost-user-blk-pci,id={id},chardev={chardev},num-queues={},bus={port},bootindex={order}",
-                volume.queues
-            ),
-        );
-    }
-    if spec.cloud_init.is_some() {
-        let seed = escaped(&dir.seed());
-        option(
-            "drive",
-            format!("if=none,id=seed,format=raw,readonly=on,file={seed}"),
-        );
-        option(
-            "device",
-            "virtio-blk-pci,id=seed-disk,drive=seed,bus=seed-port,serial=cidata".to_owned(),
-        );
-    }
-    for (index, network) in spec.networks.iter().enumerate() {
-        let mac = network
-            .mac
-            .as_ref()
-            .map(|mac| format!(",mac={mac}"))
-            .unwrap_or_default();
-        let tap = match passed.taps.get(index) {
-            Some(fd) => format!("fd={fd}"),
-            None => format!("ifname={},script=no,downscript=no", network.tap),
         };
-        let vhost = match passed.vhosts.get(&index) {
-            Some(fd) => format!(",vhost=on,vhostfd={fd}"),
-            None if network.vhost => ",vhost=on".to_owned(),
-            None => String::new(),
-        };
-        option("netdev", format!("tap,id=net{index},{tap}{vhost}"));
-        let mtu = network
-            .mtu
-            .map(|mtu| format!(",host_mtu={mtu}"))
-            .unwrap_or_default();
-        let at = address(&layout, layout.nics[index]);
-        let (model, mtu) = match network.model {
-            NicModel::Virtio => ("virtio-net-pci", &*mtu),
-            NicModel::E1000e => ("e1000e", ""),
-            NicModel::Vmxnet3 => ("vmxnet3", ""),
-        };
-        let order = spec
-            .boot
-            .rank("network", "")
-            .map(|_| format!(",bootindex={}", boot_index("network", "", index)))
-            .unwrap_or_default();
-        option(
-            "device",
-            format!("{model},netdev=net{index}{mac}{mtu},addr={at:x}{order}"),
-        );
+        empty.retain(|volume| spec.cdroms.iter().all(|cdrom| cdrom != volume));
+        for (index, volume) in (spec.cdroms.len()..).zip(empty) {
+            self.option("device", drive(self, index, volume, ""));
+        }
     }
-    // By default after the disks: the firmware skips an empty disk, and boots it once a system is installed.
-    let drive = |index: usize, volume: &str, medium: &str| {
-        let (id, order) = (cdrom_id(volume), boot_index("cdrom", "", VOLUMES_MAX + index));
-        let bus = bus_of(&id).unwrap_or_else(|| format!("ide.{}", sata_ports + index));
-        format!("ide-cd,id={id}{medium},bus={bus},bootindex={order}")
-    };
-    for (index, volume) in spec.cdroms.iter().enumerate() {
-        option(
-            "drive",
-            format!(
-                "if=none,id=cd{index},media=cdrom,readonly=on,{}",
-                nbd(&dir.cdrom_socket(index), CDROM_WAIT_SECONDS)
-            ),
-        );
-        option("device", drive(index, volume, &format!(",drive=cd{index}")));
+
+    /// Adds the display, the balloon and the agent's port, which share one slot.
+    fn add_last_slot(&mut self) {
+        let Line { spec, dir, .. } = *self;
+        if spec.display {
+            self.option("vnc", format!("unix:{},share=ignore", escaped(&dir.vnc_socket())));
+            // Both share the last free slot, so that the addresses of the other devices do not depend on the display.
+            self.option("device", "VGA,addr=1e.0,multifunction=on".to_owned());
+            self.option("device", "qemu-xhci,addr=1e.1".to_owned());
+            // A tablet keeps the guest's pointer under the viewer's. The machine has a PS/2 keyboard.
+            self.option("device", "usb-tablet".to_owned());
+        }
+        if spec.free_page_reporting {
+            // A slot needs its function 0.
+            let at = if spec.display {
+                "1e.3"
+            } else {
+                "1e.0,multifunction=on"
+            };
+            self.option(
+                "device",
+                format!("virtio-balloon-pci,free-page-reporting=on,addr={at}"),
+            );
+        }
+        if spec.agent {
+            let at = if spec.display || spec.free_page_reporting {
+                "1e.2"
+            } else {
+                "1e.0"
+            };
+            self.option(
+                "chardev",
+                format!(
+                    "socket,id={AGENT_ID},path={},server=on,wait=off",
+                    escaped(&dir.agent_socket())
+                ),
+            );
+            self.option("device", format!("virtio-serial-pci,max_ports=2,addr={at}"));
+            self.option(
+                "device",
+                format!("virtserialport,chardev={AGENT_ID},name=org.qemu.guest_agent.0"),
+            );
+        }
     }
-    let mut empty = match running {
-        Some(running) => Vec::from_iter(running.drives().map(|(volume, _)| volume)),
-        None => Vec::from_iter(
-            (spec.cdrom_drive && spec.cdroms.is_empty() && sata_ports < CDROMS_MAX).then_some(NO_MEDIUM),
-        ),
-    };
-    empty.retain(|volume| spec.cdroms.iter().all(|cdrom| cdrom != volume));
-    for (index, volume) in (spec.cdroms.len()..).zip(empty) {
-        option("device", drive(index, volume, ""));
-    }
-    if spec.display {
-        option("vnc", format!("unix:{},share=ignore", escaped(&dir.vnc_socket())));
-        // Both share the last free slot, so that the addresses of the other devices do not depend on the display.
-        option("device", "VGA,addr=1e.0,multifunction=on".to_owned());
-        option("device", "qemu-xhci,addr=1e.1".to_owned());
-        // A tablet keeps the guest's pointer under the viewer's. The machine has a PS/2 keyboard.
-        option("device", "usb-tablet".to_owned());
-    }
-    if spec.free_page_reporting {
-        // A slot needs its function 0.
-        let at = if spec.display {
-            "1e.3"
-        } else {
-            "1e.0,multifunction=on"
-        };
-        option(
-            "device",
-            format!("virtio-balloon-pci,free-page-reporting=on,addr={at}"),
-        );
-    }
-    if spec.agent {
-        let at = if spec.display || spec.free_page_reporting {
-            "1e.2"
-        } else {
-            "1e.0"
-        };
-        option(
-            "chardev",
-            format!(
-                "socket,id={AGENT_ID},path={},server=on,wait=off",
-                escaped(&dir.agent_socket())
-            ),
-        );
-        option("device", format!("virtio-serial-pci,max_ports=2,addr={at}"));
-        option(
-            "device",
-            format!("virtserialport,chardev={AGENT_ID},name=org.qemu.guest_agent.0"),
-        );
-    }
-    args.extend(["-nodefaults".to_owned(), "-no-user-config".to_owned()]);
-    args
 }
 
 #[cfg(test)]

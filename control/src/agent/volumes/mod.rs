@@ -407,6 +407,20 @@ impl Volumes {
         if attachment.export.is_some() || record.past.kept {
             return false;
         }
+        self.export(context, state, index, record)
+    }
+
+    /// Gives an attached volume its export. Returns whether it has one now.
+    fn export(
+        &mut self,
+        context: &Context,
+        state: &State,
+        index: VolumeIndex,
+        record: &unibody_state::Volume,
+    ) -> bool {
+        let Some(attachment) = self.attachments.get_mut(index) else {
+            return false;
+        };
         let name = attachment.name.clone();
         if self
             .held_exports

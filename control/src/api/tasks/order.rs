@@ -234,17 +234,7 @@ pub(super) fn new(
         )));
     }
     let (kind, title, subject) = describe(&work);
-    let names = match &work {
-        Work::EachVm(each) => {
-            each.vms[..each.vms.len().min(TITLE_VMS_MAX)].join(", ")
-                + if each.vms.len() > TITLE_VMS_MAX {
-                    " and others"
-                } else {
-                    ""
-                }
-        }
-        _ => subject.to_owned(),
-    };
+    let names = names_in_title(&work).unwrap_or_else(|| subject.to_owned());
     let subject = subject[..subject.floor_char_boundary(NAME_BYTES_MAX)].replace(char::is_control, " ");
     let order = TaskOrder {
         work: Secret(text),
@@ -262,4 +252,17 @@ pub(super) fn new(
         ) && !matches!(&work, Work::EachVm(each) if matches!(each.verb, VmVerb::Reboot | VmVerb::Snapshot | VmVerb::Delete)),
     };
     Ok((order, node))
+}
+
+/// The first VMs of a task for several.
+fn names_in_title(work: &Work) -> Option<String> {
+    let Work::EachVm(each) = work else {
+        return None;
+    };
+    let rest = if each.vms.len() > TITLE_VMS_MAX {
+        " and others"
+    } else {
+        ""
+    };
+    Some(each.vms[..each.vms.len().min(TITLE_VMS_MAX)].join(", ") + rest)
 }

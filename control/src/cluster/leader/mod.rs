@@ -272,29 +272,7 @@ fn run_round(
     let state = &*view.state;
     let now = Instant::now();
     let me = cluster.identity().node;
-    let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
-    memory.note_members(state.nodes.keys().copied(), now);
-    // A leader that gets no lease itself has no majority, which is no fault of the others.
-    let grants_leases = cluster.lease_age(me).is_ok_and(|age| age < SUSPECT_AFTER);
-    for &node in state.nodes.keys() {
-        let heard = cluster.last_answer(node).filter(|_| !cluster.shuns(node));
-        let answers = heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER);
-        let age = memory.without_lease(node, cluster.lease_age(node).unwrap_or_default(), now);
-        let is_unleased = memory.is_unleased(node, age >= LEASE, grants_leases && answers, now);
-        if node == me || answers && !is_unleased {
-            memory.silent_since.remove(&node);
-            health.insert(node, NodeHealth::Up);
-            continue;
-        }
-        let since = *memory.silent_since.entry(node).or_insert(now);
-        waited.insert(node, age.as_secs());
-        let judged = match age >= LEASE {
-            false => NodeHealth::Suspect,
-            true if now.duration_since(since) >= out_after => NodeHealth::Out,
-            true => NodeHealth::Down,
-        };
-        health.insert(node, judged);
-    }
+    let (health, waited) = judge_nodes(cluster, state, memory, out_after, now);
     let down = health
         .iter()
         .filter(|(_, health)| matches!(health, NodeHealth::Down | NodeHealth::Out));
@@ -379,6 +357,50 @@ fn run_round(
         commands = memory.plan_disks(view, observed, now);
         count = commands.len();
     }
+    propose_in_batches(cluster, state, &commands)?;
+    Ok(count)
+}
+
+/// The health of each node, and the seconds for which each that is not up has had no lease.
+fn judge_nodes(
+    cluster: &Cluster,
+    state: &unibody_state::State,
+    memory: &mut Memory,
+    out_after: Duration,
+    now: Instant,
+) -> (BTreeMap<NodeId, NodeHealth>, BTreeMap<NodeId, u64>) {
+    let me = cluster.identity().node;
+    let (mut health, mut waited) = (BTreeMap::new(), BTreeMap::new());
+    memory.note_members(state.nodes.keys().copied(), now);
+    // A leader that gets no lease itself has no majority, which is no fault of the others.
+    let grants_leases = cluster.lease_age(me).is_ok_and(|age| age < SUSPECT_AFTER);
+    for &node in state.nodes.keys() {
+        let heard = cluster.last_answer(node).filter(|_| !cluster.shuns(node));
+        let answers = heard.is_some_and(|heard| now.duration_since(heard) < SUSPECT_AFTER);
+        let age = memory.without_lease(node, cluster.lease_age(node).unwrap_or_default(), now);
+        let is_unleased = memory.is_unleased(node, age >= LEASE, grants_leases && answers, now);
+        if node == me || answers && !is_unleased {
+            memory.silent_since.remove(&node);
+            health.insert(node, NodeHealth::Up);
+            continue;
+        }
+        let since = *memory.silent_since.entry(node).or_insert(now);
+        waited.insert(node, age.as_secs());
+        let judged = match age >= LEASE {
+            false => NodeHealth::Suspect,
+            true if now.duration_since(since) >= out_after => NodeHealth::Out,
+            true => NodeHealth::Down,
+        };
+        health.insert(node, judged);
+    }
+    (health, waited)
+}
+
+fn propose_in_batches(
+    cluster: &Cluster,
+    state: &unibody_state::State,
+    commands: &[Command],
+) -> Result<(), ProposeError> {
     // A batch cannot contain another one.
     let is_single = |command: &Command| !matches!(command, Command::Batch(_));
     let runs = commands.chunk_by(|one, next| is_single(one) && is_single(next));
@@ -389,7 +411,7 @@ fn run_round(
         };
         cluster.propose(cluster.request(), &state.bind(command))?;
     }
-    Ok(count)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ use raft_store::RaftStore;
 use restart::Restart;
 use unibody_client::Client;
 use unibody_dataplane::boot_time::BootTime;
-use unibody_dataplane::disk::spec::SpecError;
+use unibody_dataplane::disk::spec::DiskSpec;
 use unibody_dataplane::plane::Plane;
 use unibody_state::{FORMAT_SERVED, State};
 
@@ -105,32 +105,10 @@ impl Member {
     ) -> Result<Self, AgentError> {
         config.check(dir)?;
         let listener = reach::listen(&config.listen, start)?;
-        let specs = config
-            .disks
-            .iter()
-            .map(|spec| spec.parse())
-            .collect::<Result<Vec<_>, SpecError>>()
-            .map_err(NodeError::from)?;
+        let specs = Self::disk_specs(&config)?;
         let incarnation = shutdown::incarnation();
         let restart = Restart::new(incarnation);
-        let cluster = Arc::new(Cluster::start(
-            Options {
-                dir: dir.to_path_buf(),
-                name: config.name.clone(),
-                addresses: vec![config.address.clone()],
-                web: config.web.clone(),
-                domain: config.domain.clone(),
-                memory: config.memory,
-                witness: config.witness,
-                keyring: config.keyring(dir),
-                incarnation,
-                timing: crate::raft::Timing::default(),
-                knows: unibody_state::FORMAT,
-                gate: None,
-                pace: None,
-            },
-            start,
-        )?);
+        let cluster = Arc::new(Self::start_raft(dir, &config, incarnation, start)?);
         // This is reset once the agent has compared the disks with the state.
         cluster.set_catching_up(true);
         let node = cluster.identity().node;
@@ -149,12 +127,7 @@ impl Member {
         let address = listener::open(listener, Arc::new(services))?;
         let notices = crate::agent::Notices::default();
         reach::watch_address(cluster.me(), &config.address, &config.listen, &notices)?;
-        let member = cluster.wait_member(JOIN_TIMEOUT);
-        member.map_err(|error| config.explain_refusal(dir, start, error))?;
-        config.check_role(dir, cluster.view().state.is_witness(node))?;
-        if matches!(start, Start::Join(_)) && cluster.view().state.format < FORMAT_SERVED {
-            return Err(ClusterError::NotUpgraded.into());
-        }
+        Self::await_membership(&cluster, &config, dir, start)?;
         // The connections of users are closed meanwhile, so that their commands do not hang.
         cluster.pass_barrier(upgrade_without, || while users.try_recv().is_ok() {})?;
         cluster.watch_links();
@@ -184,10 +157,8 @@ impl Member {
             tick: TICK,
         })?;
         agent.notices = notices;
-        agent
-            .context
-            .plane
-            .set_out_after(Duration::from_secs(config.out_after_s));
+        let out_after = Duration::from_secs(config.out_after_s);
+        agent.context.plane.set_out_after(out_after);
         for spec in specs {
             agent.disks.add(spec)?;
         }
@@ -196,7 +167,7 @@ impl Member {
         cluster.on_change(move |_| changed.wake());
         let leases = lease::start(&cluster, networks.clone(), move || leased.wake())?;
         let reports = Arc::new(Reports::default());
-        leader::start(&cluster, Duration::from_secs(config.out_after_s), &reports)?;
+        leader::start(&cluster, out_after, &reports)?;
         let own_api = format!("https://{}", config.address);
         let client = cluster
             .keyring()
@@ -234,6 +205,50 @@ impl Member {
         };
         member.reconcile(Cause::Tick);
         Ok(member)
+    }
+
+    fn disk_specs(config: &NodeConfig) -> Result<Vec<DiskSpec>, NodeError> {
+        config.disks.iter().map(|spec| Ok(spec.parse()?)).collect()
+    }
+
+    /// Waits until the node is a member, in the role that its configuration has.
+    fn await_membership(
+        cluster: &Cluster,
+        config: &NodeConfig,
+        dir: &Path,
+        start: &Start,
+    ) -> Result<(), AgentError> {
+        let member = cluster.wait_member(JOIN_TIMEOUT);
+        member.map_err(|error| config.explain_refusal(dir, start, error))?;
+        config.check_role(dir, cluster.view().state.is_witness(cluster.identity().node))?;
+        if matches!(start, Start::Join(_)) && cluster.view().state.format < FORMAT_SERVED {
+            return Err(ClusterError::NotUpgraded.into());
+        }
+        Ok(())
+    }
+
+    fn start_raft(
+        dir: &Path,
+        config: &NodeConfig,
+        incarnation: u128,
+        start: &Start,
+    ) -> Result<Cluster, ClusterError> {
+        let options = Options {
+            dir: dir.to_path_buf(),
+            name: config.name.clone(),
+            addresses: vec![config.address.clone()],
+            web: config.web.clone(),
+            domain: config.domain.clone(),
+            memory: config.memory,
+            witness: config.witness,
+            keyring: config.keyring(dir),
+            incarnation,
+            timing: crate::raft::Timing::default(),
+            knows: unibody_state::FORMAT,
+            gate: None,
+            pace: None,
+        };
+        Cluster::start(options, start)
     }
 
     /// Sets what powers the machine off at the end of the cluster's shutdown. It is called on a thread of its own.

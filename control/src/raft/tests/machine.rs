@@ -88,6 +88,7 @@ fn propose(config: u32, change: Change) -> Command {
 }
 
 /// Every command of format 6, in an order in which nearly all succeed.
+#[expect(clippy::too_many_lines, reason = "one list, whose bytes are frozen")]
 fn all_commands() -> Vec<Command> {
     let (a, b, c, d) = (DiskUuid(0xa), DiskUuid(0xb), DiskUuid(0xc), DiskUuid(0xd));
     let name = || "v".to_owned();

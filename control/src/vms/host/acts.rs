@@ -43,23 +43,7 @@ impl Host {
         }
         let done = match act {
             VmAct::Status => {
-                // Until the start has ended it may still fail, and the notices are those of the last one.
-                let is_starting = self.services.is_starting(name);
-                let mut process = self.process(&*vmm, name).map_err(|error| chain(&error))?;
-                if is_starting {
-                    process["status"]["phase"] = serde_json::json!(Phase::Starting);
-                }
-                let leaving = self.root.leaving(name);
-                let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
-                process["volumes"] = volumes.filter(|volume| !leaving.contains(volume)).collect();
-                if !leaving.is_empty() {
-                    process["leaving"] = leaving.into();
-                }
-                process["cdroms"] = self.spec(name)?.cdroms.into();
-                let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
-                let lacks = lacks_under(&*vmm, &self.spec(name)?);
-                process["notices"] = notices.lines().chain(lacks.as_deref()).collect();
-                return Ok(process);
+                return self.status_of(&*vmm, name);
             }
             VmAct::LastKilled => return Ok(self.root.last_killed(name).into()),
             VmAct::CheckVmm { vmm, definition } => {
@@ -138,5 +122,30 @@ impl Host {
         self.disturb(name);
         done.map(|()| serde_json::Value::Null)
             .map_err(|error| chain(&error).into())
+    }
+
+    /// The answer to [`VmAct::Status`].
+    fn status_of(
+        &self,
+        vmm: &dyn unibody_vmm_adapter::Vmm,
+        name: &str,
+    ) -> Result<serde_json::Value, Problem> {
+        // Until the start has ended it may still fail, and the notices are those of the last one.
+        let is_starting = self.services.is_starting(name);
+        let mut process = self.process(vmm, name).map_err(|error| chain(&error))?;
+        if is_starting {
+            process["status"]["phase"] = serde_json::json!(Phase::Starting);
+        }
+        let leaving = self.root.leaving(name);
+        let volumes = self.spec(name)?.volumes.into_iter().map(|volume| volume.name);
+        process["volumes"] = volumes.filter(|volume| !leaving.contains(volume)).collect();
+        if !leaving.is_empty() {
+            process["leaving"] = leaving.into();
+        }
+        process["cdroms"] = self.spec(name)?.cdroms.into();
+        let notices = std::fs::read_to_string(self.notices_file(name)).unwrap_or_default();
+        let lacks = lacks_under(vmm, &self.spec(name)?);
+        process["notices"] = notices.lines().chain(lacks.as_deref()).collect();
+        Ok(process)
     }
 }

@@ -105,17 +105,7 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
                 }
             }
             if keeps_present && state.deletes_snapshots_early() {
-                // On a nearly full disk, the snapshot of the present state would be deleted at once.
-                let fills = any_node.fills(&state);
-                for Named { name, .. } in &volumes {
-                    check_fill(
-                        &fills,
-                        name,
-                        &state.volumes[name],
-                        CRITICAL,
-                        "restores without --discard",
-                    )?;
-                }
+                check_room_for_present(any_node, &state, &volumes)?;
             }
             let purpose = Purpose::Restore { name, keeps_present };
             state.check_purpose(&purpose, &volumes)?;
@@ -164,6 +154,25 @@ pub(crate) fn perform(any_node: &dyn AnyNode, request: &SnapshotRequest) -> Resu
         Action::DeleteVolume => any_node.delete_volume(&volumes[0])?,
     }
     Ok(Value::Null)
+}
+
+/// On a nearly full disk, the snapshot of the present state would be deleted at once.
+fn check_room_for_present(
+    any_node: &dyn AnyNode,
+    state: &Arc<State>,
+    volumes: &[Named],
+) -> Result<(), Failed> {
+    let fills = any_node.fills(state);
+    for Named { name, .. } in volumes {
+        check_fill(
+            &fills,
+            name,
+            &state.volumes[name],
+            CRITICAL,
+            "restores without --discard",
+        )?;
+    }
+    Ok(())
 }
 
 /// The end of a duration that begins now.

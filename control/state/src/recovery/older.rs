@@ -179,19 +179,7 @@ impl State {
                     .is_some()
         };
         // The clones of such a volume lose writes too.
-        let bases = self
-            .volumes
-            .values()
-            .filter(|volume| volume.past.has_clones() && affected(volume));
-        let bases: Vec<u32> = bases.map(|volume| volume.id).collect();
-        let is_clone =
-            |volume: &&Arc<Volume>| self.bases_of(volume).any(|(base, _)| bases.contains(&base.id));
-        let clones: std::collections::BTreeSet<u32> = self
-            .volumes
-            .values()
-            .filter(is_clone)
-            .map(|volume| volume.id)
-            .collect();
+        let clones = self.clones_of(affected);
         let affected = |volume: &Arc<Volume>| affected(volume) || clones.contains(&volume.id);
         let last = |volume: &Arc<Volume>| affected(volume) && volume.generation + 1 >= GENERATIONS_END;
         if let Some((name, _)) = self.volumes.iter().find(|(_, volume)| last(volume)) {
@@ -254,6 +242,22 @@ impl State {
             self.disk_mut(older.disk)?.distrust = salt;
         }
         Ok(Applied::Done)
+    }
+
+    /// The numbers of the clones of the chosen volumes, and of their clones.
+    fn clones_of(&self, is_chosen: impl Fn(&Arc<Volume>) -> bool) -> std::collections::BTreeSet<u32> {
+        let bases = self
+            .volumes
+            .values()
+            .filter(|volume| volume.past.has_clones() && is_chosen(volume));
+        let bases: Vec<u32> = bases.map(|volume| volume.id).collect();
+        let is_clone =
+            |volume: &&Arc<Volume>| self.bases_of(volume).any(|(base, _)| bases.contains(&base.id));
+        self.volumes
+            .values()
+            .filter(is_clone)
+            .map(|volume| volume.id)
+            .collect()
     }
 }
 

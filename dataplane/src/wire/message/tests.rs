@@ -331,6 +331,7 @@ fn invalid_requests_are_not_encoded() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one table of frames and their bytes")]
 fn frames_match_the_golden_bytes() {
     let chunk = ChunkRef {
         key: ChunkKey {

@@ -26,6 +26,9 @@ const THREADS_MAX: usize = 8;
 /// The pieces that may have data, ascending. Each has a bit for every MiB that may differ from the parent.
 type Plan = Vec<(u64, u16)>;
 
+/// For each disk of a backup: what has to be read, and from where.
+pub(super) type Origins = Vec<(Plan, Origin)>;
+
 /// Sets the size of a disk, and finds its pieces.
 pub(super) fn plan(target: &Target, disk: &mut Disk, parent: Option<(&Disk, &Files)>) -> Result<Plan> {
     let changes = |since| target.changes(&disk.name, &disk.source.snapshot, since);
@@ -104,12 +107,7 @@ pub(super) struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// Stores the directory of all disks, and lists in each disk the pieces that have a file, and what is lost.
-    pub(super) fn store(
-        self,
-        writer: &Writer<'_>,
-        disks: &mut [Disk],
-        sources: Vec<(Plan, Origin)>,
-    ) -> Result<Entry> {
+    pub(super) fn store(self, writer: &Writer<'_>, disks: &mut [Disk], sources: Origins) -> Result<Entry> {
         // One more thread waits for the volume, and one for the repository.
         let threads = std::thread::available_parallelism().map_or(1, usize::from) + 2;
         let pool = rayon::ThreadPoolBuilder::new()

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use unibody_client::Target;
+use unibody_client::api::VmSummary;
 use unibody_client::definition::spec_of;
 use unibody_client::snapshots::Kind;
+use unibody_client::status::VolumeStatus;
 use unibody_client::vms::RestoreStep;
 use unibody_vmm_adapter::VmSpec;
 
@@ -90,18 +92,7 @@ pub(super) fn run(
     let (detail, writable) = (client.vm(name)?, target.snapshots(Kind::Vm, name)?.volumes);
     let (vm, now) = (detail.summary, spec_of(&detail.definition)?);
     let then = VmSpec::parse_unplaced(&String::from_utf8(index.read(files, DEFINITION)?)?)?;
-    ensure!(
-        !vm.protected,
-        "VM {name} is protected: end that first, with `unibody vm set {name} --protect off`"
-    );
-    ensure!(
-        vm.state == "stopped",
-        "VM {name} is not stopped: stop it first, with `unibody vm stop {name}`"
-    );
-    ensure!(
-        then.machine.uuid.is_none() || then.machine.uuid == now.machine.uuid,
-        "the backup is of another VM than the present {name}, since their UUIDs differ: restore it as a new VM"
-    );
+    check_vm(&vm, &then, &now)?;
     // The numbers of volumes are never used again, so they tell what a backup without an ancestry is of.
     let statuses = target.volumes()?;
     let is_of_its_volume = |disk: &Disk| {
@@ -128,29 +119,8 @@ pub(super) fn run(
         )
     };
     caller.warn_if((boots(&then) != boots(&now)).then(|| format!("VM {name} had another firmware or disk bus at the time of the backup: if it does not boot, change that back")));
-    let mut sizes: Vec<(&Disk, &String, u64)> = Vec::new();
-    for disk in disks.iter().filter(|disk| !then.cdroms.contains(&disk.name)) {
-        // The volume may have been renamed since.
-        let own = || statuses.iter().filter(|one| vm.volumes.contains(&one.name));
-        let found = own().find(|one| kin.has_local_numbers && one.number == disk.source.volume);
-        let Some(status) = found.or_else(|| own().find(|one| one.name == disk.name)) else {
-            bail!(
-                "VM {name} does not have the backup's volume {}: add a volume of that name to it, or restore the backup as a new VM",
-                disk.name
-            );
-        };
-        if let Some((other, ..)) = sizes.iter().find(|(_, volume, _)| **volume == status.name) {
-            bail!(
-                "both {} and {} of the backup would be written to volume {}: give that its earlier name with `unibody volume rename`, or restore the backup as a new VM",
-                other.name,
-                disk.name,
-                status.name
-            );
-        }
-        if writable.contains(&status.name) {
-            sizes.push((disk, &status.name, status.size));
-        }
-    }
+    let copied = disks.iter().filter(|disk| !then.cdroms.contains(&disk.name));
+    let sizes = pair(copied, &vm, &statuses, &writable, kin)?;
     let written = Vec::from_iter(sizes.iter().map(|(_, volume, _)| (*volume).clone()));
     ensure!(
         !written.is_empty(),
@@ -216,6 +186,15 @@ pub(super) fn run(
             Err(why) => format!("VM {name} is partly restored, and does not start until the restore is repeated (undoing it has failed: {why:#})"),
         }));
     }
+    end_restore(client, name, generation)?;
+    caller.warn(format!(
+        "the snapshot {snapshot} has what VM {name} had before, for {SNAPSHOT_DAYS} days"
+    ));
+    Ok(written)
+}
+
+/// Lets the VM start again.
+fn end_restore(client: &unibody_client::Client, name: &str, generation: u64) -> Result<()> {
     insist(|| {
         client.mark_restore(
             name,
@@ -228,9 +207,58 @@ pub(super) fn run(
     })
     .with_context(|| {
         format!("the backup is written, but VM {name} does not start until the restore is repeated")
-    })?;
-    caller.warn(format!(
-        "the snapshot {snapshot} has what VM {name} had before, for {SNAPSHOT_DAYS} days"
-    ));
-    Ok(written)
+    })
+}
+
+/// Finds the writable volume of the VM for each disk of the backup. Returns the disks with the names and sizes of their volumes.
+fn pair<'a>(
+    disks: impl Iterator<Item = &'a Disk>,
+    vm: &VmSummary,
+    statuses: &'a [VolumeStatus],
+    writable: &[String],
+    kin: Kin,
+) -> Result<Vec<(&'a Disk, &'a String, u64)>> {
+    let name = &vm.name;
+    let mut sizes: Vec<(&Disk, &String, u64)> = Vec::new();
+    for disk in disks {
+        // The volume may have been renamed since.
+        let own = || statuses.iter().filter(|one| vm.volumes.contains(&one.name));
+        let found = own().find(|one| kin.has_local_numbers && one.number == disk.source.volume);
+        let Some(status) = found.or_else(|| own().find(|one| one.name == disk.name)) else {
+            bail!(
+                "VM {name} does not have the backup's volume {}: add a volume of that name to it, or restore the backup as a new VM",
+                disk.name
+            );
+        };
+        if let Some((other, ..)) = sizes.iter().find(|(_, volume, _)| **volume == status.name) {
+            bail!(
+                "both {} and {} of the backup would be written to volume {}: give that its earlier name with `unibody volume rename`, or restore the backup as a new VM",
+                other.name,
+                disk.name,
+                status.name
+            );
+        }
+        if writable.contains(&status.name) {
+            sizes.push((disk, &status.name, status.size));
+        }
+    }
+    Ok(sizes)
+}
+
+/// Refuses a VM that is in use, or is not the one of the backup. `then` and `now` are its definitions.
+fn check_vm(vm: &VmSummary, then: &VmSpec, now: &VmSpec) -> Result<()> {
+    let name = &vm.name;
+    ensure!(
+        !vm.protected,
+        "VM {name} is protected: end that first, with `unibody vm set {name} --protect off`"
+    );
+    ensure!(
+        vm.state == "stopped",
+        "VM {name} is not stopped: stop it first, with `unibody vm stop {name}`"
+    );
+    ensure!(
+        then.machine.uuid.is_none() || then.machine.uuid == now.machine.uuid,
+        "the backup is of another VM than the present {name}, since their UUIDs differ: restore it as a new VM"
+    );
+    Ok(())
 }

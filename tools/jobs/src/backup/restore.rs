@@ -379,6 +379,37 @@ fn restore(
             names.join(", ")
         ),
     };
+    let define = || {
+        if let Some((client, spec)) = &vm {
+            let defined = client.define_new_vm(name, spec.to_toml()?);
+            defined.context("the VM can not be defined: remove the cause, or use --name or --only")?;
+            caller.warn_if(client.space_warning());
+        }
+        Ok(())
+    };
+    let lost = make_volumes(target, index, &files, &disks, args, define, caller)?;
+    if is_guessed {
+        caller.warn("the manifest is lost, so each volume ends with its last data: give it its size with `unibody volume resize`".into());
+    }
+    Ok(Restored {
+        backup: backup.clone(),
+        vm: vm.map(|_| name.clone()),
+        volumes: disks.into_iter().map(|(_, name)| name).collect(),
+        lost,
+        is_guessed,
+    })
+}
+
+/// Creates and fills a volume for each disk, and then calls `finish`. After an error it deletes them. Returns what could not be read.
+fn make_volumes(
+    target: &Target,
+    index: &Index,
+    files: &Files,
+    disks: &[(&Disk, String)],
+    args: &RestoreBackup,
+    finish: impl Fn() -> Result<()>,
+    caller: &Caller,
+) -> Result<Vec<Lost>> {
     for there in target.volumes()? {
         ensure!(
             !disks.iter().any(|(_, name)| *name == there.name),
@@ -392,22 +423,9 @@ fn restore(
     let mut lost = Vec::new();
     let mut make = || {
         let mut space = Space::default();
-        for (disk, name) in &disks {
-            let default = default_code(target).filter(|scheme| {
-                args.mirror.is_none() && args.layout.code.is_none() && scheme.copies() >= disk.mirror
-            });
-            let mirror = args
-                .mirror
-                .or(args.layout.scheme().or(default).map(|scheme| scheme.copies()))
-                .unwrap_or(disk.mirror);
-            let new = NewVolume {
-                layout: args.layout.clone(),
-                // The cluster applies its default, unless that is impossible now.
-                mirror: default.is_none().then_some(mirror),
-                unfinished: true,
-                ..NewVolume::new(name, disk.size, mirror)
-            };
-            let data = index.amount(&files, disk.pieces.iter().map(|&piece| disk.path(piece)));
+        for (disk, name) in disks {
+            let (new, mirror) = new_volume(target, args, disk, name);
+            let data = index.amount(files, disk.pieces.iter().map(|&piece| disk.path(piece)));
             let refused = || {
                 format!(
                     "volume {name} ({}, --copies {}) can not be created",
@@ -428,22 +446,17 @@ fn restore(
             numbers.insert(name, number(name)?);
             explain_layout(target, name, &args.layout, new.mirror, caller);
         }
-        for (disk, name) in &disks {
+        for (disk, name) in disks {
             ensure!(
                 number(name)? == numbers[name],
                 "volume {name} was deleted meanwhile"
             );
-            let gaps = fill(target, (index, &files), (disk, name), args.salvage, caller)
+            let gaps = fill(target, (index, files), (disk, name), args.salvage, caller)
                 .map_err(|error| space::explain(target, name, error))?;
             lost.extend(gaps.iter().map(|gap| Lost::new(name, gap)));
         }
         caller.check()?;
-        if let Some((client, spec)) = &vm {
-            let defined = client.define_new_vm(name, spec.to_toml()?);
-            defined.context("the VM can not be defined: remove the cause, or use --name or --only")?;
-            caller.warn_if(client.space_warning());
-        }
-        anyhow::Ok(())
+        finish()
     };
     if let Err(mut error) = make() {
         for name in created {
@@ -461,14 +474,24 @@ fn restore(
         }
         return Err(error);
     }
-    if is_guessed {
-        caller.warn("the manifest is lost, so each volume ends with its last data: give it its size with `unibody volume resize`".into());
-    }
-    Ok(Restored {
-        backup: backup.clone(),
-        vm: vm.map(|_| name.clone()),
-        volumes: created.into_iter().cloned().collect(),
-        lost,
-        is_guessed,
-    })
+    Ok(lost)
+}
+
+/// The volume for a disk of the backup, and the number of copies that it gets.
+fn new_volume(target: &Target, args: &RestoreBackup, disk: &Disk, name: &str) -> (NewVolume, u32) {
+    let default = default_code(target).filter(|scheme| {
+        args.mirror.is_none() && args.layout.code.is_none() && scheme.copies() >= disk.mirror
+    });
+    let mirror = args
+        .mirror
+        .or(args.layout.scheme().or(default).map(|scheme| scheme.copies()))
+        .unwrap_or(disk.mirror);
+    let new = NewVolume {
+        layout: args.layout.clone(),
+        // The cluster applies its default, unless that is impossible now.
+        mirror: default.is_none().then_some(mirror),
+        unfinished: true,
+        ..NewVolume::new(name, disk.size, mirror)
+    };
+    (new, mirror)
 }

@@ -15,8 +15,8 @@ use unibody_state::{Ancestry, BACKUP_PREFIX, BackupJob, Findings, IMAGE_SNAPSHOT
 
 use super::lost::{self, Lost};
 use super::manifest::{DEFINITION, Disk, MANIFEST, Manifest, Source};
-use super::pieces::{Origin, Transfer, plan};
-use super::repository::{Backup, Label, NewBackup, Repository, Writer};
+use super::pieces::{Origin, Origins, Transfer, plan};
+use super::repository::{Backup, Files, Index, Label, NewBackup, Repository, Writer};
 use super::{tracking, watch};
 use crate::caller::Caller;
 use crate::image;
@@ -248,53 +248,13 @@ pub(super) fn store(
     let earlier = catalog.listed.iter().zip(&catalog.backups);
     let earlier = Vec::from_iter(earlier.filter(|(one, _)| is_named(one) || is_own(one)));
     let index = repository.mended_index()?;
-    let prefix = format!(
-        "{BACKUP_PREFIX}{:.8}-{}-",
-        repository.id(),
-        if job.vm { "vm" } else { "volume" }
-    );
-    let mut snapshots = Snapshots {
-        target,
-        name: format!(
-            "{prefix}{:016x}",
-            RandomState::new().hash_one(std::time::SystemTime::now())
-        ),
-        prefix,
-        taken: Vec::new(),
-        earlier: Vec::new(),
-    };
-    let (definition, names) = match job.vm {
-        true => {
-            let before = definition(target, &job.name)?;
-            snapshots.take(Kind::Vm, &job.name)?;
-            ensure!(
-                definition(target, &job.name)? == before,
-                "the definition of {} has just changed: try again",
-                job.name
-            );
-            (Some(before.0), before.1)
-        }
-        false => (None, BTreeSet::from([job.name.clone()])),
-    };
+    let mut snapshots = new_snapshots(target, repository, job);
+    let (definition, names) = take_of_vm(&mut snapshots, job)?;
     let disks = find_disks(&mut snapshots, job, &names)?;
-    let has_source = |old: &Disk| {
-        let mut disks = disks.iter();
-        disks.any(|(disk, sources)| disk.name == old.name && sources.contains(&old.source))
-    };
-    // A random name proves that the backup is from this cluster. The snapshots of all images have the same name.
-    let is_proof = |old: &Disk| old.source.snapshot.starts_with(&snapshots.prefix) && has_source(old);
-    // A backup that cannot be read is no parent. Two are tried, since runs may have overlapped.
-    let parent = earlier
+    let own = earlier
         .iter()
-        .rev()
-        .filter(|(one, backup)| is_own(one) && backup.label.is_from(&site.id))
-        .take(2)
-        .find_map(|&(one, backup)| {
-            let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
-            let mut old = Manifest::read(&index, &files).ok()?.disks;
-            old.retain(has_source);
-            old.iter().any(is_proof).then_some((one, (old, files)))
-        });
+        .filter(|(one, backup)| is_own(one) && backup.label.is_from(&site.id));
+    let parent = find_parent(own.rev().copied(), &index, &disks, &snapshots.prefix);
     let (proven, parent) = parent.unzip();
     let parent = parent.filter(|_| !is_full);
     let ancestry = draw(
@@ -306,41 +266,16 @@ pub(super) fn store(
         caller,
     )?;
 
-    let is_fresh = |disk: &&Disk| disk.source.snapshot == snapshots.name;
-    let taken = disks.iter().map(|(disk, _)| disk).filter(is_fresh);
-    let label = Label {
-        name: job.name.clone(),
-        vm: job.vm,
-        scheduled: occasion == Occasion::Schedule,
-        site: site.id.clone(),
-        ancestry: Some(ancestry),
-        handed_over: occasion == Occasion::Handover,
-        taken_over: false,
-        lost_bytes: 0,
-        time: taken
-            .map(|disk| disk.source.time)
-            .min()
-            .unwrap_or_else(|| crate::now().as_secs()),
-    };
+    let label = label(
+        job,
+        occasion,
+        site.id.clone(),
+        ancestry,
+        time_of(&disks, &snapshots.name),
+    );
     // The clones outlive the connections to them.
     let mut clones = Vec::new();
-    let (mut planned, mut sources) = (Vec::new(), Vec::new());
-    for (number, (mut disk, _)) in disks.into_iter().enumerate() {
-        caller.check()?;
-        let old = parent
-            .as_ref()
-            .and_then(|(old, files)| Some((old.iter().find(|old| old.name == disk.name)?, files)));
-        let pieces = plan(target, &mut disk, old)?;
-        clones.push(Reader::open(target, &disk.name, &disk.source.snapshot, caller)?);
-        let client = image::connect(clones[number].socket())?;
-        ensure!(
-            client.capacity() == disk.size,
-            "the snapshot of {} has two sizes",
-            disk.name
-        );
-        sources.push((pieces, Origin::new(clones[number].name(), client)));
-        planned.push(disk);
-    }
+    let (mut planned, sources) = open_sources(target, disks, parent.as_ref(), &mut clones, caller)?;
     let new = NewBackup {
         label,
         after: earlier.last().map(|(_, backup)| *backup),
@@ -357,10 +292,7 @@ pub(super) fn store(
         earlier: parent.map(|(_, files)| files).or_else(last),
         read: &read,
         is_tight: &is_tight,
-        needs_all: match occasion {
-            Occasion::Handover => Some("a handover takes only a complete backup"),
-            _ => None,
-        },
+        needs_all: (occasion == Occasion::Handover).then_some("a handover takes only a complete backup"),
         target,
         caller,
     };
@@ -389,10 +321,7 @@ pub(super) fn store(
         .as_ref()
         .filter(|_| occasion == Occasion::Claim)
     {
-        tracking::update(target, job, |_, own, _| {
-            ensure!(own.id == claimed.subject, "{} was just renamed", job.name);
-            Ok((claimed.clone(), Findings::default()))
-        })?;
+        record_claim(target, job, claimed)?;
     }
     caller.warn_if((!lost.is_empty()).then(|| {
         format!(
@@ -407,4 +336,123 @@ pub(super) fn store(
         read: read.into_inner(),
         location: job.location.clone(),
     })
+}
+
+/// Plans what has to be read of each disk, and connects to a clone of its snapshot, which it adds to `clones`.
+fn open_sources<'a>(
+    target: &'a Target,
+    disks: Vec<(Disk, Vec<Source>)>,
+    parent: Option<&(Vec<Disk>, Files)>,
+    clones: &mut Vec<Reader<'a>>,
+    caller: &'a Caller,
+) -> Result<(Vec<Disk>, Origins)> {
+    let (mut planned, mut sources) = (Vec::new(), Vec::new());
+    for (number, (mut disk, _)) in disks.into_iter().enumerate() {
+        caller.check()?;
+        let old =
+            parent.and_then(|(old, files)| Some((old.iter().find(|old| old.name == disk.name)?, files)));
+        let pieces = plan(target, &mut disk, old)?;
+        clones.push(Reader::open(target, &disk.name, &disk.source.snapshot, caller)?);
+        let client = image::connect(clones[number].socket())?;
+        ensure!(
+            client.capacity() == disk.size,
+            "the snapshot of {} has two sizes",
+            disk.name
+        );
+        sources.push((pieces, Origin::new(clones[number].name(), client)));
+        planned.push(disk);
+    }
+    Ok((planned, sources))
+}
+
+fn record_claim(target: &Target, job: &BackupJob, claimed: &Ancestry) -> Result<Ancestry> {
+    tracking::update(target, job, |_, own, _| {
+        ensure!(own.id == claimed.subject, "{} was just renamed", job.name);
+        Ok((claimed.clone(), Findings::default()))
+    })
+}
+
+fn label(job: &BackupJob, occasion: Occasion, site: Option<String>, ancestry: Ancestry, time: u64) -> Label {
+    Label {
+        name: job.name.clone(),
+        vm: job.vm,
+        scheduled: occasion == Occasion::Schedule,
+        site,
+        ancestry: Some(ancestry),
+        handed_over: occasion == Occasion::Handover,
+        taken_over: false,
+        lost_bytes: 0,
+        time,
+    }
+}
+
+/// The instant of a backup: that of the first snapshot which its run has taken under this name.
+fn time_of(disks: &[(Disk, Vec<Source>)], name: &str) -> u64 {
+    let taken = disks
+        .iter()
+        .map(|(disk, _)| &disk.source)
+        .filter(|source| source.snapshot == name);
+    taken
+        .map(|source| source.time)
+        .min()
+        .unwrap_or_else(|| crate::now().as_secs())
+}
+
+/// The first of these backups that was made of snapshots which the disks still have, with those of its disks and its files.
+fn find_parent<'a>(
+    newest_first: impl Iterator<Item = (&'a Listed, &'a Backup)>,
+    index: &Index,
+    disks: &[(Disk, Vec<Source>)],
+    prefix: &str,
+) -> Option<(&'a Listed, (Vec<Disk>, Files))> {
+    let has_source = |old: &Disk| {
+        let mut disks = disks.iter();
+        disks.any(|(disk, sources)| disk.name == old.name && sources.contains(&old.source))
+    };
+    // A random name proves that the backup is from this cluster. The snapshots of all images have the same name.
+    let is_proof = |old: &Disk| old.source.snapshot.starts_with(prefix) && has_source(old);
+    // A backup that cannot be read is no parent. Two are tried, since runs may have overlapped.
+    newest_first.take(2).find_map(|(one, backup)| {
+        let files = index.files(backup).ok().filter(|files| files.lost.is_empty())?;
+        let mut old = Manifest::read(index, &files).ok()?.disks;
+        old.retain(has_source);
+        old.iter().any(is_proof).then_some((one, (old, files)))
+    })
+}
+
+/// Takes the snapshots of a VM. Returns its definition at that instant and its volumes, or only the name of a volume.
+fn take_of_vm(snapshots: &mut Snapshots<'_>, job: &BackupJob) -> Result<(Option<String>, BTreeSet<String>)> {
+    let target = snapshots.target;
+    Ok(match job.vm {
+        true => {
+            let before = definition(target, &job.name)?;
+            snapshots.take(Kind::Vm, &job.name)?;
+            ensure!(
+                definition(target, &job.name)? == before,
+                "the definition of {} has just changed: try again",
+                job.name
+            );
+            (Some(before.0), before.1)
+        }
+        false => (None, BTreeSet::from([job.name.clone()])),
+    })
+}
+
+/// The snapshots of one run, before any is taken. Their name is random, and begins with the repository's ID.
+fn new_snapshots<'a>(target: &'a Target, repository: &Repository, job: &BackupJob) -> Snapshots<'a> {
+    let prefix = format!(
+        "{BACKUP_PREFIX}{:.8}-{}-",
+        repository.id(),
+        if job.vm { "vm" } else { "volume" }
+    );
+    Snapshots {
+        target,
+        name: format!(
+            "{prefix}{:016x}",
+            RandomState::new().hash_one(std::time::SystemTime::now())
+        ),
+        prefix,
+        taken: Vec::new(),
+        earlier: Vec::new(),
+    }
 }

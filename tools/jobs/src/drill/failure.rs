@@ -208,11 +208,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     let (kind, back) = (session.plan.kind, session.plan.back);
     let disks = session.plan.new.disks.clone();
     if kind == Kind::Power {
-        let cached = LocalRequest::DiskFault {
-            disk: disks[0].clone(),
-            fault: Fault::Cached,
-        };
-        session.client.command(Some(&session.plan.victim_node), &cached)?;
+        enable_cache(session, &disks[0])?;
     }
     // A cluster without a forecast still gets its drill.
     let real = session.client.drill_forecast(&session.name, &disks).ok();
@@ -233,12 +229,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         rebuild,
         hash_pass: None,
     };
-    let copied = |session: &Session| {
-        session
-            .own()
-            .and_then(|volume| volume.counters.get("bytes_synced"))
-    };
-    let copied_before = copied(session).unwrap_or(0);
+    let copied_before = copied(session);
     session.enter(Some("failing"));
     let began = session.now();
     session.set(step(cut, false))?;
@@ -250,29 +241,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         Ok(session.own().is_some_and(|volume| volume.stale > 0))
     })?;
     let noticed = session.mark("the failure is noticed");
-    // The load goes on only when the lost replicas are dropped. Its pause is not an effect of copying.
-    let answered = session.load.as_ref().map_or(0, Load::so_far);
-    let patience = Instant::now() + Duration::from_secs(30);
-    let mut own_is_short = false;
-    session.wait("going on without the victim", |session| {
-        own_is_short |= session.own_volume().is_some_and(|volume| !volume.is_full);
-        let has_caught_up = session
-            .load
-            .as_ref()
-            .is_some_and(|load| load.so_far() > answered && load.lag() < CAUGHT_UP);
-        Ok(own_is_short && has_caught_up || Instant::now() > patience)
-    })?;
-    let lag = session.load.as_ref().map_or(Duration::ZERO, Load::lag);
-    if Instant::now() > patience && lag >= CAUGHT_UP {
-        // Otherwise this backlog would count as the latency of copying. A rest makes the load forget it.
-        session.mark(format!(
-            "the drill timed out waiting for the load to catch up, and skips {:.1} s of its requests",
-            lag.as_secs_f64()
-        ));
-        session.set_rate(0);
-        session.pass(Duration::from_millis(200))?;
-        session.set_rate(session.rate);
-    }
+    let_load_catch_up(session)?;
     let mut restore = |session: &mut Session| {
         session.set(step(Cut::None, false))?;
         demo.iter_mut()
@@ -299,29 +268,14 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         Some(_) => restore(session)?,
         None => session.set(step(cut, true))?,
     }
-    let is_whole = |session: &Session| session.own_volume().is_some_and(Session::is_whole);
-    let is_copying = |session: &Session| {
-        session
-            .own()
-            .is_some_and(|volume| volume.state == "healing" || volume.rebuilding > 0)
-    };
-    session.wait("beginning to copy", |session| {
-        Ok(is_copying(session) || is_whole(session))
-    })?;
-    session.enter(Some("copying"));
-    let copying = session.mark("copying begins");
-    session.wait("the return of redundancy", |session| Ok(is_whole(session)))?;
-    let whole = session.mark("redundancy is whole");
+    let (copying, whole) = follow_copying(session)?;
     session.enter(None);
     let rebuilt = session.client.status()?;
     if let Some(resting) = resting {
         rates.busy = busy(&resting, &rebuilt);
     }
     session.set_rate(session.rate);
-    let ((moved, built), bytes) = (
-        placed(session)?,
-        copied(session).unwrap_or(0).saturating_sub(copied_before),
-    );
+    let ((moved, built), bytes) = (placed(session)?, copied(session).saturating_sub(copied_before));
     let coded = scheme.map(|scheme| Coded {
         before: groups,
         after: built,
@@ -343,6 +297,30 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     if back.is_none() {
         restore(session)?;
     }
+    await_return(session, &disks)?;
+    session.mark("all is as before");
+    session.conclude()
+}
+
+/// Has the disk keep its writes in a cache until they are flushed, so that a power cut loses some.
+fn enable_cache(session: &Session, disk: &str) -> Result<()> {
+    let cached = LocalRequest::DiskFault {
+        disk: disk.to_owned(),
+        fault: Fault::Cached,
+    };
+    session.client.command(Some(&session.plan.victim_node), &cached)?;
+    Ok(())
+}
+
+/// The bytes that the rebuilds of the drill's volume have copied so far.
+fn copied(session: &Session) -> u64 {
+    let count = session
+        .own()
+        .and_then(|volume| volume.counters.get("bytes_synced"));
+    count.unwrap_or(0)
+}
+
+fn await_return(session: &mut Session, disks: &[String]) -> Result<()> {
     session.wait("the return of the victim", |session| {
         if !session.status.volumes.iter().all(Session::is_whole) {
             return Ok(false);
@@ -351,6 +329,50 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         let is_back = |disk: &DiskSummary| disk.disk.state == "online" || !disks.contains(&disk.disk.uuid);
         Ok(status.nodes.iter().all(|node| node.alive) && status.disks.iter().all(is_back))
     })?;
-    session.mark("all is as before");
-    session.conclude()
+    Ok(())
+}
+
+/// Waits until the redundancy is whole again. Returns when the copying began and ended.
+fn follow_copying(session: &mut Session) -> Result<(f64, f64)> {
+    let is_whole = |session: &Session| session.own_volume().is_some_and(Session::is_whole);
+    let is_copying = |session: &Session| {
+        session
+            .own()
+            .is_some_and(|volume| volume.state == "healing" || volume.rebuilding > 0)
+    };
+    session.wait("beginning to copy", |session| {
+        Ok(is_copying(session) || is_whole(session))
+    })?;
+    session.enter(Some("copying"));
+    let copying = session.mark("copying begins");
+    session.wait("the return of redundancy", |session| Ok(is_whole(session)))?;
+    let whole = session.mark("redundancy is whole");
+    Ok((copying, whole))
+}
+
+/// The load goes on only when the lost replicas are dropped. Its pause is not an effect of copying.
+fn let_load_catch_up(session: &mut Session) -> Result<()> {
+    let answered = session.load.as_ref().map_or(0, Load::so_far);
+    let patience = Instant::now() + Duration::from_secs(30);
+    let mut own_is_short = false;
+    session.wait("going on without the victim", |session| {
+        own_is_short |= session.own_volume().is_some_and(|volume| !volume.is_full);
+        let has_caught_up = session
+            .load
+            .as_ref()
+            .is_some_and(|load| load.so_far() > answered && load.lag() < CAUGHT_UP);
+        Ok(own_is_short && has_caught_up || Instant::now() > patience)
+    })?;
+    let lag = session.load.as_ref().map_or(Duration::ZERO, Load::lag);
+    if Instant::now() > patience && lag >= CAUGHT_UP {
+        // Otherwise this backlog would count as the latency of copying. A rest makes the load forget it.
+        session.mark(format!(
+            "the drill timed out waiting for the load to catch up, and skips {:.1} s of its requests",
+            lag.as_secs_f64()
+        ));
+        session.set_rate(0);
+        session.pass(Duration::from_millis(200))?;
+        session.set_rate(session.rate);
+    }
+    Ok(())
 }

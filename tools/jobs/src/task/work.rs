@@ -27,6 +27,7 @@ const LOST_MAX: usize = 3000;
 /// Formats a blank disk of this machine, or a new file of the given size, and reports the part that is done and the whole.
 pub type FormatDisk = fn(&str, Option<u64>, bool, &mut dyn FnMut(u64, u64)) -> Result<()>;
 
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of work")]
 pub(super) fn run(
     assignment: Assignment<Work>,
     format_disk: FormatDisk,

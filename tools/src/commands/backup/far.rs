@@ -73,6 +73,7 @@ impl<'a> Far<'a> {
         }))
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn run(&self) -> Result<()> {
         let (volume, out, target) = (self.args.volume, self.out, Target::from(&self.client));
         let repository = || Some(self.location.clone());

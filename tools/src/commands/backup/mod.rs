@@ -243,6 +243,7 @@ impl RepositoryArgs {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(crate) fn run(args: BackupArgs, out: Out) -> Result<()> {
     if let Some(far) = far::Far::of(&args, out)? {
         return far.run();

@@ -298,6 +298,7 @@ pub(crate) fn run(args: VmArgs, out: Out) -> Result<ExitCode> {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
     match command {
         VmCommand::Start { on: Some(_), .. }
@@ -445,6 +446,7 @@ fn here(root: &RuntimeRoot, command: VmCommand, out: Out) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn in_cluster(client: Client, node: &NodeArgs, command: VmCommand, out: Out) -> Result<ExitCode> {
     match command {
         VmCommand::Create(args) => create(client.clone(), node, &args, out)?,

@@ -159,6 +159,7 @@ fn node(state: &State, n: u8) -> NodeId {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each step")]
 fn command(state: &State, step: &Step) -> Option<Command> {
     let name = |v: &u8| format!("v{v}");
     let generation = |v: &u8| Some(state.volumes.get(&name(v))?.generation);
@@ -392,6 +393,7 @@ fn copies(state: &State, slots: &[Replica]) -> usize {
 }
 
 /// Checks the rules for changes. [`State::check`] has the invariants of every state.
+#[expect(clippy::too_many_lines, reason = "one list of independent rules")]
 fn check_change(before: &State, after: &State, command: &Command, result: &Applied) {
     if let (Command::Batch(commands), Applied::Batch(answers)) = (command, result) {
         // A batch must have the same effect as its commands one by one.

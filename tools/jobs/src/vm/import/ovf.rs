@@ -273,15 +273,7 @@ pub(super) fn parse(source: &str) -> Result<Description> {
     let document = xml::parse(source)?;
     let root = document.root_element();
     encryption::check_package(root)?;
-    let is_system = |node: &Node<'_, '_>| {
-        let kind = value(*node, "type").and_then(|kind| kind.rsplit(':').next());
-        node.tag_name().name() == "VirtualSystem" || kind == Some("VirtualSystem_Type")
-    };
-    let system = match Vec::from_iter(root.descendants().filter(is_system))[..] {
-        [system] => system,
-        [] => bail!("it describes no VM"),
-        ref several => bail!("it describes {} VMs: export them one by one", several.len()),
-    };
+    let system = only_system(root)?;
     let mut vm = Description {
         name: text(system, "Name")
             .or(value(system, "id"))
@@ -373,12 +365,29 @@ pub(super) fn parse(source: &str) -> Result<Description> {
             read_xen(&mut vm, system)?;
         }
     }
-    // oVirt and Xen mark the disk that boots.
+    read_boot_mark(&mut vm, &ids);
+    Ok(vm)
+}
+
+fn only_system<'a, 'i>(root: Node<'a, 'i>) -> Result<Node<'a, 'i>> {
+    let is_system = |node: &Node<'_, '_>| {
+        let kind = value(*node, "type").and_then(|kind| kind.rsplit(':').next());
+        node.tag_name().name() == "VirtualSystem" || kind == Some("VirtualSystem_Type")
+    };
+    let system = match Vec::from_iter(root.descendants().filter(is_system))[..] {
+        [system] => system,
+        [] => bail!("it describes no VM"),
+        ref several => bail!("it describes {} VMs: export them one by one", several.len()),
+    };
+    Ok(system)
+}
+
+/// oVirt and Xen mark the disk that boots.
+fn read_boot_mark(vm: &mut Description, ids: &Ids<'_>) {
     let is_marked = |disk: Node<'_, '_>| is_true(value(disk, "boot").or(value(disk, "isBootable")));
     if let Some(disk) = (vm.disks.iter()).find(|disk| ids.get("Disk", &disk.key).is_some_and(is_marked)) {
         let at = vm.order.iter().position(|entry| entry == "disk");
         vm.order
             .insert(at.unwrap_or(vm.order.len()), format!("disk:{}", disk.key));
     }
-    Ok(vm)
 }

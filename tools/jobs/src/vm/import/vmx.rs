@@ -54,36 +54,50 @@ fn split(device: &str) -> (&str, Vec<u32>) {
     )
 }
 
-pub(super) fn parse(text: &str) -> Result<Description> {
-    let entries = entries(text)?;
-    let get = |key: &str| {
-        entries
+/// The keys of a file, in lower case, with their values.
+struct Entries(BTreeMap<String, String>);
+
+impl Entries {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0
             .get(key)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
-    };
-    let is = |key: &str, value: &str| get(key).is_some_and(|found| found.eq_ignore_ascii_case(value));
-    let is_on = |key: &str| ["true", "yes", "1"].iter().any(|value| is(key, value));
-    let Some(memory) = get("memsize") else {
+    }
+
+    fn is(&self, key: &str, value: &str) -> bool {
+        self.get(key)
+            .is_some_and(|found| found.eq_ignore_ascii_case(value))
+    }
+
+    fn is_on(&self, key: &str) -> bool {
+        ["true", "yes", "1"].iter().any(|value| self.is(key, value))
+    }
+}
+
+pub(super) fn parse(text: &str) -> Result<Description> {
+    let entries = &Entries(entries(text)?);
+    let Some(memory) = entries.get("memsize") else {
         ensure!(
-            get("encryption.data").is_none(),
+            entries.get("encryption.data").is_none(),
             "it is encrypted: remove the encryption in VMware"
         );
         bail!("it has no memsize");
     };
     let mut vm = Description {
-        name: unescape(get("displayname").unwrap_or_default(), '%'),
-        notes: get("annotation").unwrap_or_default().to_owned(),
-        cpus: number("numvcpus", get("numvcpus").unwrap_or("1"))?,
+        name: unescape(entries.get("displayname").unwrap_or_default(), '%'),
+        notes: entries.get("annotation").unwrap_or_default().to_owned(),
+        cpus: number("numvcpus", entries.get("numvcpus").unwrap_or("1"))?,
         memory: number("memsize", memory)?.saturating_mul(1 << 20),
-        is_windows: get("guestos").is_some_and(is_windows),
-        has_uefi: is_uefi(get("firmware"), ["bios", "efi"])?,
-        has_secure_boot: is_on("uefi.secureboot.enabled"),
-        has_tpm: is_on("vtpm.present") || is("managedvm.autoaddvtpm", "software"),
-        has_generation_id: get("vm.genid").is_some(),
-        is_nested: is_on("vhv.enable"),
-        has_utc: is("rtc.difffromutc", "0"),
+        is_windows: entries.get("guestos").is_some_and(is_windows),
+        has_uefi: is_uefi(entries.get("firmware"), ["bios", "efi"])?,
+        has_secure_boot: entries.is_on("uefi.secureboot.enabled"),
+        has_tpm: entries.is_on("vtpm.present") || entries.is("managedvm.autoaddvtpm", "software"),
+        has_generation_id: entries.get("vm.genid").is_some(),
+        is_nested: entries.is_on("vhv.enable"),
+        has_utc: entries.is("rtc.difffromutc", "0"),
         files: entries
+            .0
             .iter()
             .filter(|(key, _)| key.ends_with(".filename"))
             .map(|(_, file)| file.clone())
@@ -91,23 +105,37 @@ pub(super) fn parse(text: &str) -> Result<Description> {
         ..Description::default()
     };
     ensure!(
-        !get("guestos").is_some_and(|system| system.starts_with("arm-")),
+        !entries
+            .get("guestos")
+            .is_some_and(|system| system.starts_with("arm-")),
         "its guest is for ARM processors"
     );
     vm.set_raw_uuid(
-        get("uuid.bios").unwrap_or_default(),
-        has_new_smbios(get("virtualhw.version").unwrap_or_default()),
+        entries.get("uuid.bios").unwrap_or_default(),
+        has_new_smbios(entries.get("virtualhw.version").unwrap_or_default()),
     );
-    vm.dropped
-        .extend(get("checkpoint.vmstate").map(|_| "the memory of its suspended guest".to_owned()));
+    vm.dropped.extend(
+        entries
+            .get("checkpoint.vmstate")
+            .map(|_| "the memory of its suspended guest".to_owned()),
+    );
     // A share of a processor is not known in MHz.
-    let megahertz = get("sched.cpu.max").filter(|most| most.parse::<u64>().is_ok());
+    let megahertz = entries
+        .get("sched.cpu.max")
+        .filter(|most| most.parse::<u64>().is_ok());
     vm.dropped
         .extend(megahertz.map(|most| format!("its CPU limit of {most} MHz")));
+    read_devices(&mut vm, entries)?;
+    read_boot_order(&mut vm, entries);
+    Ok(vm)
+}
+
+fn read_devices(vm: &mut Description, entries: &Entries) -> Result<()> {
     let mut devices = Vec::from_iter(
         entries
+            .0
             .keys()
-            .filter(|key| is_on(key))
+            .filter(|key| entries.is_on(key))
             .filter_map(|key| key.strip_suffix(".present")),
     );
     devices.sort_by_cached_key(|device| {
@@ -117,17 +145,19 @@ pub(super) fn parse(text: &str) -> Result<Description> {
         )
     });
     for device in devices {
-        let of = |key| get(&format!("{device}.{key}"));
+        let of = |key| entries.get(&format!("{device}.{key}"));
         match split(device) {
-            ("ethernet", _) if is(&format!("{device}.startconnected"), "false") => vm.drop_unplugged(device),
+            ("ethernet", _) if entries.is(&format!("{device}.startconnected"), "false") => {
+                vm.drop_unplugged(device)
+            }
             ("ethernet", _) => {
                 let own = of("vnet").filter(|_| of("connectiontype") == Some("custom"));
                 let network = of("networkname")
                     .or(of("dvs.portgroupid"))
                     .or(own)
                     .or(of("connectiontype"));
-                let generated =
-                    of("generatedaddress").filter(|_| !is(&format!("{device}.addresstype"), "static"));
+                let generated = of("generatedaddress")
+                    .filter(|_| !entries.is(&format!("{device}.addresstype"), "static"));
                 vm.add_nic(
                     network.unwrap_or("bridged"),
                     generated.or(of("address")),
@@ -136,7 +166,7 @@ pub(super) fn parse(text: &str) -> Result<Description> {
             }
             (bus, numbers) if BUSES.contains(&bus) && numbers.len() == 2 => {
                 let kind = of("devicetype").unwrap_or("disk").to_ascii_lowercase();
-                if is(&format!("{bus}{}.present", numbers[0]), "false") {
+                if entries.is(&format!("{bus}{}.present", numbers[0]), "false") {
                     vm.dropped.push(format!("{device}, whose controller is off"));
                 } else if kind.contains("disk") {
                     let file = Some(
@@ -144,7 +174,8 @@ pub(super) fn parse(text: &str) -> Result<Description> {
                             .with_context(|| format!("disk {} has no file", shown(device)))?
                             .to_owned(),
                     );
-                    let cap = get(&format!("sched.{device}.throughputcap"))
+                    let cap = entries
+                        .get(&format!("sched.{device}.throughputcap"))
                         .filter(|cap| !cap.eq_ignore_ascii_case("off"));
                     let iops = cap
                         .and_then(|cap| cap.to_ascii_lowercase().trim_end_matches("iops").parse().ok())
@@ -171,6 +202,10 @@ pub(super) fn parse(text: &str) -> Result<Description> {
             _ => vm.dropped.push(device.to_owned()),
         }
     }
+    Ok(())
+}
+
+fn read_boot_order(vm: &mut Description, entries: &Entries) {
     let words = |text: &str| {
         Vec::from_iter(
             text.split(',')
@@ -178,8 +213,8 @@ pub(super) fn parse(text: &str) -> Result<Description> {
                 .take(16),
         )
     };
-    let disks = get("bios.hddorder").map(words).unwrap_or_default();
-    for word in words(get("bios.bootorder").unwrap_or("hdd")) {
+    let disks = entries.get("bios.hddorder").map(words).unwrap_or_default();
+    for word in words(entries.get("bios.bootorder").unwrap_or("hdd")) {
         match split(&word).0 {
             "hdd" => vm.order.extend(
                 disks
@@ -192,5 +227,4 @@ pub(super) fn parse(text: &str) -> Result<Description> {
             _ => {}
         }
     }
-    Ok(vm)
 }
