@@ -38,25 +38,18 @@ pub struct ClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub double_failure: Option<String>,
     /// Progress of rebalancing.
-    #[serde(default)]
     pub balance: Balance,
     /// The space of all disks.
-    #[serde(default)]
     pub space: Space,
     /// All networks.
-    #[serde(default)]
     pub networks: Vec<NetworkSummary>,
     /// The format of the control state. It rises once all nodes run a program that supports a newer one.
-    #[serde(default)]
     pub format: u32,
     /// What concerns the whole cluster: backups that fail or are overdue, and failures that it would not survive.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// What is not protected against strangers, and how to protect it.
-    #[serde(default)]
     pub unprotected: Vec<String>,
     /// Why a failure domain may not fail, for each that may not. Empty if any one may. Null for a single node.
-    #[serde(default)]
     pub risks: Option<BTreeMap<String, Vec<String>>>,
     /// Identifies the cluster in its backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -81,7 +74,6 @@ pub struct Space {
     pub usable: u64,
     /// Whether `usable` leaves room to copy everything again after the loss of any node. That needs two failure domains
     /// to be left.
-    #[serde(default)]
     pub spare: Option<bool>,
     /// Space that all copies of the volumes would take if the volumes were full.
     pub promised: u64,

@@ -190,6 +190,11 @@ impl Client {
         self.get("/v1/status")
     }
 
+    /// The control format of the cluster. It can be read from any release, whose status may lack other fields.
+    pub fn format(&self) -> Result<Option<u64>> {
+        Ok(self.get::<serde_json::Value>("/v1/status")?["format"].as_u64())
+    }
+
     /// A warning if the volumes together are larger than the disks. There is none if the node does not answer.
     pub fn space_warning(&self) -> Option<String> {
         let Space { disks, promised, .. } = self.status().ok()?.space;

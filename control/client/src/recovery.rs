@@ -36,7 +36,6 @@ pub struct ExportedKey {
     /// One line of text.
     pub key: Secret,
     /// Its last 8 digits, which are no secret.
-    #[serde(default)]
     pub fingerprint: String,
     /// The fingerprint of an earlier key that the ledgers still use. Confirming this key makes that one useless.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -130,7 +130,6 @@ pub struct SnapshotSummary {
     /// It may have been deleted after the backup that the control state was restored from.
     pub doubtful: bool,
     /// It is not of one instant of the VM: its parts were taken separately.
-    #[serde(default)]
     pub mixed: bool,
 }
 
@@ -148,15 +147,13 @@ pub struct Changes {
     /// The numbers of the pieces of 16 MiB that may differ, ascending. All others are equal.
     pub pieces: Vec<u64>,
     /// For each of these pieces, a bit for every MiB that may differ; the lowest is the first.
-    #[serde(default)]
     pub parts: Vec<u16>,
 }
 
 impl Changes {
-    /// Each piece with its parts that may differ: all, if the node has not named them.
+    /// Each piece with its parts that may differ.
     pub fn masks(&self) -> impl Iterator<Item = (u64, u16)> {
-        let parts = self.parts.iter().copied().chain(std::iter::repeat(u16::MAX));
-        self.pieces.iter().copied().zip(parts)
+        self.pieces.iter().copied().zip(self.parts.iter().copied())
     }
 }
 

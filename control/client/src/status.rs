@@ -117,10 +117,8 @@ pub struct HashStatus {
     /// The BLAKE3 hashes of all extents, combined.
     pub hash: String,
     /// Stripes that were read and encoded again.
-    #[serde(default)]
     pub stripes: u64,
     /// Those whose parity differed, or that had a bad block.
-    #[serde(default)]
     pub stripes_differing: u64,
 }
 

@@ -35,7 +35,6 @@ pub struct NodeUsage {
     /// The running VMs, by name.
     pub vms: BTreeMap<String, VmUsage>,
     /// The whole machine. Null for a node by itself.
-    #[serde(default)]
     pub machine: Option<MachineUsage>,
 }
 
@@ -104,10 +103,8 @@ pub struct VmUsage {
     /// CPU time of the guest and its VMM since the start, microseconds.
     pub cpu_us: u64,
     /// The time for which its present threads have waited for a core, microseconds.
-    #[serde(default)]
     pub waited_us: u64,
     /// Seconds since its process was started.
-    #[serde(default)]
     pub age_s: u64,
     /// The memory that the guest and its VMM hold, without the programs and libraries that all VMMs share, bytes.
     pub memory: u64,

@@ -24,10 +24,8 @@ pub struct ImportPlan {
     /// What to check or to do before its first start.
     pub warnings: Vec<String>,
     /// Its disks, in the order of its volumes.
-    #[serde(default)]
     pub disks: Vec<ImportedDisk>,
     /// The limits on CPU and network that it keeps.
-    #[serde(default)]
     pub limit: VmLimits,
     /// In a dry run: why the import would be refused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_created_once_and_another_joins_with_a_released_token() {
+    fn a_node_is_created_once_and_another_joins_with_a_token() {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let config = NodeConfig::make(first.path(), setup(), None).unwrap();
         assert_eq!(NodeConfig::load(first.path()).unwrap(), config);
@@ -442,7 +442,7 @@ mod tests {
             NodeConfig::make(first.path(), setup(), None),
             Err(ConfigError::Exists(_))
         ));
-        let text = format!("unibody-{}-10.0.0.1:7400", config.secret);
+        let text = JoinToken::new(&config.keyring(first.path()), 1, vec!["10.0.0.1:7400".into()]).to_string();
         let token: JoinToken = text.parse().unwrap();
         assert_eq!(token.seeds, ["10.0.0.1:7400"]);
         let other = NodeConfig::make(second.path(), setup(), Some(&token)).unwrap();

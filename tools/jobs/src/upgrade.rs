@@ -173,7 +173,7 @@ impl Upgrade {
     /// Runs the upgrade. One that has stopped can be run again.
     pub fn run(&self, client: &Client, caller: &Caller) -> Result<Pauses> {
         ensure!(
-            client.status()?.format >= unibody_state::FORMAT_SERVED,
+            client.format()? >= Some(unibody_state::FORMAT_SERVED.into()),
             "this cluster runs a release before 0.5.0, so a node with this program would serve nothing, and its guests would hang. \
              Upgrade to 0.5.0 first, or stop all VMs and nodes, and then start all nodes with this program"
         );

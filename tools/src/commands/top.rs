@@ -292,7 +292,8 @@ mod tests {
         let node = json!({
             "clock_us": second * 1_000_000,
             "volumes": { "a": volume(a, 100), "b": volume(b, 500), "idle": {} },
-            "vms": { "web": { "cpu_us": cpu_us, "memory": 1 << 30, "volumes": ["a", "b"] } },
+            "machine": null,
+            "vms": { "web": { "cpu_us": cpu_us, "waited_us": 0, "age_s": 0, "memory": 1 << 30, "volumes": ["a", "b"] } },
         });
         serde_json::from_value(json!({ "nodes": { "n1": node }, "errors": { "n2": "silent" } })).unwrap()
     }

@@ -214,7 +214,7 @@ fn site(dir: &Path, certificate: &mut Certificate) -> Result<()> {
         first.command("backup create web --repository", &[&repository])?;
         second.command("standby follow web --copies 1 --repository", &[&repository])?;
         let before = load.flushed();
-        first.command("backup run web", &[])?;
+        first.command("backup create web", &[])?;
         second.command("standby sync web", &[])?;
         second.start("standby test web")?;
         first.destroy(load).map(|()| before)
@@ -231,7 +231,7 @@ fn site(dir: &Path, certificate: &mut Certificate) -> Result<()> {
     first.come_back()?;
     // The numbers go on far beyond those of the first site, so that none of its lost writes can pass for a new one.
     let (_, flushed) = Load::during(&sockets, 2 * flushed, |_| {
-        second.command("backup run web", &[])?;
+        second.command("backup create web", &[])?;
         first.command("standby follow web --replace", &[])
     })?;
     second.command("standby hand-over web", &[])?;

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
-use crate::suites::{COMPUTING, Suite};
-
-/// This selector matches the tests in all modules named `slow`, and wins over the others.
-pub(crate) const IN_SLOW_MODULE: &str = "::slow::";
+use crate::suites::{COMPUTING, IN_SLOW_MODULE, Suite};
 
 fn matches(selector: &str, test: &str) -> bool {
     test.starts_with(selector) || selector == IN_SLOW_MODULE && test.contains(selector)

@@ -1,7 +1,9 @@
 //! The table of suites. Tests are named by [selectors](crate::select), and belong to the suite with the longest one that matches.
 
 use crate::needs::Need;
-use crate::select::IN_SLOW_MODULE;
+
+/// This selector matches the tests in all modules named `slow`, and wins over the others.
+pub(crate) const IN_SLOW_MODULE: &str = "::slow::";
 
 /// What a suite does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

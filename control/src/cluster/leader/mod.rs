@@ -491,7 +491,7 @@ mod tests {
         assert_eq!(
             seen,
             [(false, false), (true, false), (false, true)],
-            "an older node does not say"
+            "without a time from the node, the leader counts by itself"
         );
     }
 

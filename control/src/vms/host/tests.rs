@@ -286,7 +286,7 @@ fn a_vm_whose_state_can_not_be_read_is_in_nobody_elses_way() {
     assert_eq!(host.running(), Ok(vec!["m".to_owned()]), "it may run");
 }
 
-/// Nodes of earlier versions refuse unknown keys.
+/// Nodes of the last release refuse unknown keys.
 #[test]
 fn a_definition_without_new_keys_is_stored_as_before() {
     let text = format!("{TEXT}[[networks]]\ntap = 't'\n");
@@ -296,21 +296,11 @@ fn a_definition_without_new_keys_is_stored_as_before() {
         r#""boot":{"kernel":"/boot/vmlinuz"},"volumes":[{"name":"root","socket":"/0","queues":1}],"#,
         r#""networks":[{"tap":"t"}]}}"#
     );
-    assert_eq!((definition.as_str(), needs.format), (released, 6));
-    let newer = ["display = true", "ha = false", "cdroms = ['c']"].map(|key| format!("{key}{text}"));
-    let boots = ["", "uefi = true"].map(|key| text.replace("kernel = \"/boot/vmlinuz\"", key));
-    let tables = ["mtu = 1400", "[cloud_init]\ninstance = 'i'"].map(|end| format!("{text}{end}"));
-    for text in newer.into_iter().chain(boots).chain(tables) {
-        assert_eq!(host().check(&text).unwrap().0.format, 9, "{text}");
-    }
+    assert_eq!(
+        (definition.as_str(), needs.format),
+        (released, unibody_state::FORMAT_SERVED)
+    );
     let nic = |key| format!("{TEXT}[[networks]]\nnetwork = 'n'\n{key}");
-    let keys = ["vhost = true", "allow = []", "addresses = ['::1']"].map(nic);
-    for text in keys
-        .into_iter()
-        .chain([format!("free_page_reporting = true{text}")])
-    {
-        assert_eq!(host().check(&text).unwrap().0.format, 20, "{text}");
-    }
     assert!(
         host()
             .check(&nic("allow = ['ssh']"))

@@ -1,4 +1,4 @@
-//! The run of a schedule as a task. Since control format 21.
+//! The run of a schedule as a task.
 
 use serde_json::{Value, json};
 use unibody_client::backups::BackupOrder;

@@ -186,7 +186,7 @@ impl World {
         self.now += seconds;
         let (mut leader, now) = (std::mem::take(&mut self.leader), self.now);
         let servers = match self.is_alone {
-            true => Servers::Alone(Vec::new()),
+            true => Servers::Alone(vec![("UNIBODY_CONTROL", "none".into())]),
             false => Servers::Cluster((1..).map(NodeId).zip(self.silence).collect()),
         };
         if leader.has_work(&self.state, now) {

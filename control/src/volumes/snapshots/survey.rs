@@ -27,11 +27,9 @@ pub(crate) struct Surveyed {
     /// Epoch, next newer epoch, number of records.
     records: Vec<(Point, Point, u64)>,
     changes: Regions,
-    #[serde(default)]
     columns: Regions,
     /// For `changes` and for `columns`, in Base64: the mask of extents of each region that the list names, in its order and
-    /// little-endian. Regions beyond the last mask differ as a whole. Older nodes send none.
-    #[serde(default)]
+    /// little-endian. Regions beyond the last mask differ as a whole.
     extents: (String, String),
 }
 
@@ -272,13 +270,12 @@ fn add_parts(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
     use unibody_state::fixtures::DISK;
 
     use super::*;
 
     #[test]
-    fn what_an_older_node_does_not_say_counts_as_changed() {
+    fn a_region_without_a_mask_counts_as_changed() {
         let with = |first, last| {
             let mut extents = NONE;
             (extents[1], extents[63]) = (first, last);
@@ -286,13 +283,9 @@ mod tests {
         };
         let found = vec![(crate::fixtures::replica(1), with(0x0102, 0x8000))];
         let (list, masks) = encode(&[(DISK, found)], false);
-        let old: Surveyed = from_value(json!({ "records": [], "changes": list })).unwrap();
-        let decoded = |masks: &str| decode(old.changes.clone(), masks)[&(0, Disk(DISK), 1)];
+        let decoded = |masks: &str| decode(list.clone(), masks)[&(0, Disk(DISK), 1)];
         assert_eq!(decoded(&masks), with(0x0102, 0x8000));
         assert_eq!(decoded(&BASE64.encode(&[2, 1])), with(0x0102, u16::MAX));
-        assert_eq!(decoded(&old.extents.0), with(u16::MAX, u16::MAX));
-
-        let old: Changes = from_value(json!({ "size": 1 << 30, "pieces": [3] })).unwrap();
-        assert_eq!(Vec::from_iter(old.masks()), [(3, u16::MAX)]);
+        assert_eq!(decoded(""), with(u16::MAX, u16::MAX));
     }
 }

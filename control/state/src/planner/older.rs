@@ -29,13 +29,12 @@ mod tests {
     use unibody_dataplane::ids::DiskUuid;
 
     use super::*;
-    use crate::FORMAT;
     use crate::fixtures::{position as at, state_with};
 
     #[test]
-    fn older_copies_are_not_rebuilt_until_all_nodes_support_that() {
+    fn an_older_copy_without_needed_data_is_rebuilt() {
         let disk = DiskUuid(7);
-        let mut state = state_with([disk]);
+        let state = state_with([disk]);
         let older = OlderDisk {
             disk,
             boot: 0,
@@ -46,8 +45,6 @@ mod tests {
             older: vec![older],
             ..ObservedState::default()
         };
-        assert_eq!(plan(&state, &observed), []);
-        state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         assert_eq!(plan(&state, &observed), [Command::DiskOlder(older)]);
     }
 }

@@ -86,8 +86,6 @@ pub enum MoveOutcome {
 pub enum Obstacle {
     /// A machine lacks real memory for the guest.
     LacksMemory,
-    /// Older releases refuse the guest's queues.
-    NeedsUpgrade,
     /// The guest is paused.
     Paused,
 }
@@ -97,9 +95,6 @@ impl Obstacle {
         match self {
             Obstacle::LacksMemory => "of memory, more than the machine can spare",
             Obstacle::Paused => "it is paused: `unibody vm resume",
-            Obstacle::NeedsUpgrade => {
-                "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first"
-            }
         }
     }
 }
@@ -114,7 +109,7 @@ impl MoveOutcome {
     /// The obstacle at which the move has failed, if any.
     pub fn obstacle(&self) -> Option<Obstacle> {
         let MoveOutcome::Kept(why) = self else { return None };
-        [Obstacle::LacksMemory, Obstacle::NeedsUpgrade, Obstacle::Paused]
+        [Obstacle::LacksMemory, Obstacle::Paused]
             .into_iter()
             .find(|one| why.contains(one.stored()))
     }

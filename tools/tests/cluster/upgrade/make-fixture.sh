@@ -37,14 +37,14 @@ start() {
 }
 
 # Writes blocks that `bench --verify-only` knows by their seed.
-fill() { u bench "$1" --fill --seed "$2" --bs 4K --size "${3:-16K}" >/dev/null; }
+fill() { u bench "$1" --fill --seed "$2" --bs 4K --size 16K >/dev/null; }
 fill_volume() {
     retry u volume attach "$1" --on "${on:-n1}"
-    fill "$(u volume attach "$1" --on "${on:-n1}")" "$2" "${3:-16K}"
+    fill "$(u volume attach "$1" --on "${on:-n1}")" "$2"
 }
 
 # `contents` lists what the test has to find: the kind, the name, the seed and the size.
-expect() { echo "$1 $2 $3 ${4:-16K}" >>contents; }
+expect() { echo "$1 $2 $3 16K" >>contents; }
 volume() {
     u volume create "$1" --size 1M --mirror "$3"
     fill_volume "$1" "$2"
@@ -66,8 +66,9 @@ standalone_node() {
     mkdir alone
     for disk in a b; do u disk format "/mnt/alone/$disk.img" --size 16M --journal 64K; done
     start alone serve --cores 0 --state /mnt/alone/state --disk /mnt/alone/a.img --disk /mnt/alone/b.img
-    UNIBODY_NODE='' env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket /mnt/v.sock --control alone/state/control.sock
+    env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket /mnt/v.sock --control alone/state/control.sock
     fill /mnt/v.sock 1
+    disown "$(cat alone.pid)"
     kill -9 "$(cat alone.pid)"
 }
 
@@ -79,6 +80,7 @@ other_site() {
     volume far 10 1
     define far
     retry u backup run far --to /mnt/repository --password-file password
+    disown "$(cat n4.pid)"
     kill -9 "$(cat n4.pid)"
     rm -r n4 d4.img
 }
@@ -94,8 +96,7 @@ volume busy 2 3
 expect volume busy 2
 if since 2; then
     echo secret >password
-    u backup connect --to /mnt/repository --password-file password
-    u backup run web
+    u backup run web --to /mnt/repository --password-file password
     expect backup web 1
     u snapshot take web before
     expect snapshot web 1
@@ -110,10 +111,12 @@ else
     expect volume web 1
 fi
 if since 3; then
-    u volume create coded --size 8M --code 2+1 --cold-after 1 --stripe-unit 64K --stripe-width 2
-    fill_volume coded 5 128K
+    # The volume is full of data that compresses well.
+    head -c 4M /dev/zero | tr '\0' x >full.raw
+    u volume create coded --from full.raw --code 2+1 --cold-after 5 --stripe-width 2
+    fill_volume coded 5
     retry says '"coded":[1-9]'
-    expect volume coded 5 128K
+    expect volume coded 5
     u volume limit busy --iops 500
     u user add ada --role viewer
     u token add robot --role viewer
@@ -127,6 +130,11 @@ if since 4; then
     u vm create firmware --disk 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --no-cloud-init
     sleep 20
     u vm kill firmware
+    u disk format /mnt/e3.img --size 5M --journal 64K --encrypt
+    u disk add /mnt/e3.img,class=secret --node-dir /mnt/n3
+    retry u volume create secret --size 1M --mirror 1 --class secret
+    fill_volume secret 6
+    expect volume secret 6
 fi
 retry is_whole
 if [ -n "$later" ]; then
@@ -145,7 +153,8 @@ fi
 sleep 2
 kill -STOP "$(cat n3.pid)"
 retry u volume create late --size 1M --mirror 1
+disown -a
 kill -9 -1
 sleep 1
-rm -rf n?/vms n?/volumes ./*.pid ./*.out ./*.log error vm.toml
+rm -rf n?/vms n?/volumes ./*.pid ./*.out ./*.log error vm.toml full.raw
 tar --create --sparse --sort=name --warning=no-file-ignored . | xz -9e >"$fixture"

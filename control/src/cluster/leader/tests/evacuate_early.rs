@@ -2,7 +2,6 @@
 
 use unibody_dataplane::config::Change;
 use unibody_dataplane::ids::{BootId, PowerId};
-use unibody_state::FORMAT;
 use unibody_state::fixtures::attach;
 
 use super::*;
@@ -10,7 +9,6 @@ use super::*;
 /// Four nodes with 200 small volumes.
 fn filled() -> State {
     let mut state = cluster(4);
-    state.format = FORMAT;
     for n in 0..200 {
         let chunks = planner::plan_chunks(&state, 1, 2).unwrap();
         let (name, disks) = (format!("v{n}"), chunks.concat());

@@ -2,24 +2,40 @@
 
 use std::collections::BTreeSet;
 
+use unibody_client::status::Lacks;
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{
     Fixture, add_disk_of, attach, create_striped, create_vm, named, numbered_node, run_vm,
 };
 use unibody_state::{FORMAT, SnapshotCommand, planner};
 
+use super::super::fit;
 use super::*;
 
 const GIB: u64 = 1 << 30;
 
-/// Plans for a state whose format needs no facts about VMs.
+/// Plans for a cluster in which each node that answers has all that any VM needs.
 pub(in crate::cluster) fn plan(state: &State, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Action> {
-    super::plan(state, health, &VmFacts::default())
+    let question = fit::question(state, |node| health.get(&node) == Some(&NodeHealth::Up));
+    let lacks = || {
+        question
+            .vms
+            .keys()
+            .map(|vm| (vm.clone(), Lacks::default()))
+            .collect()
+    };
+    let answers = question.nodes.iter().map(|&node| (node, lacks())).collect();
+    let facts = VmFacts {
+        survey: Arc::new(Survey { question, answers }),
+        ..VmFacts::default()
+    };
+    super::plan(state, health, &facts)
 }
 
 /// A cluster with two disks in each node.
 pub(in crate::cluster) fn cluster(nodes: u64) -> State {
     let mut state = State::default();
+    state.apply_all([Command::UseFormat { format: FORMAT }]);
     for n in 1..=nodes {
         let disk = |d| add_disk_of(DiskUuid(u128::from(n * 10 + d)), NodeId(n), "", 64 * GIB);
         state.apply_all([numbered_node(n, 4 * GIB), disk(0), disk(1)]);
@@ -86,7 +102,7 @@ fn volumes_and_vms_leave_a_dead_node_only_after_its_lease_is_over() {
     let node_1_down = health(&[(1, NodeHealth::Down), (2, NodeHealth::Up), (3, NodeHealth::Up)]);
     let first = plan(&state, &node_1_down);
     assert!(
-        matches!(&first[..], [Action::Take(NodeId(1), Command::Batch(taken))] if taken.len() == 2),
+        matches!(&first[..], [Action::Take(NodeId(1), Command::Batch(taken))] if matches!(taken[..], [Command::TakeVm { .. }])),
         "{first:?}"
     );
     settle(&mut state, &node_1_down);
@@ -224,16 +240,12 @@ fn a_node_owns_no_more_volumes_than_its_data_plane_supports() {
     assert_eq!(new_owners(&state, &health), [NodeId(2)]);
     health.insert(NodeId(2), NodeHealth::Suspect);
     assert_eq!(new_owners(&state, &health), []);
-    // With this format, every node supports more volumes.
-    state.apply(&Command::UseFormat { format: 7 }).unwrap();
-    assert_eq!(new_owners(&state, &health), [NodeId(1)]);
 }
 
 #[test]
 fn a_temporary_clone_goes_to_the_owner_of_its_base() {
     let mut fixture = Fixture::new();
     fixture.state = cluster(3);
-    fixture.state.apply_all([Command::UseFormat { format: FORMAT }]);
     volume(&mut fixture.state, "v", Some(2));
     fixture.take("v", "s").unwrap();
     for (name, until, owner) in [("temporary", Some(9), 2), ("lasting", None, 1)] {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use unibody_client::status::Lacks;
 use unibody_state::fixtures::{add_node, define_vm, event, keep, nic, place_vm, run_vm, switch};
 use unibody_state::planner::NodeHealth;
-use unibody_state::{Command, EventKind, FORMAT, MigrationCommand, NodeId, ROWS_VISITED, State, VmOptions};
+use unibody_state::{Command, EventKind, MigrationCommand, NodeId, ROWS_VISITED, State, VmOptions};
 
 use super::super::events::Recorded;
 use super::super::failover::tests::{cluster, until_done, volume};
@@ -19,7 +19,6 @@ const NOW: u64 = 1_800_000_000;
 /// A cluster whose first node runs three VMs, each with a volume of its name, and owns the volume `plain`.
 fn cluster_with_vms(nodes: u64) -> State {
     let mut state = cluster(nodes);
-    state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
     volume(&mut state, "plain", Some(1));
     for (name, nics, ha) in [("fenced", 1, true), ("isolated", 0, true), ("pinned", 0, false)] {
         volume(&mut state, name, Some(1));
@@ -303,13 +302,6 @@ fn a_vm_is_shut_down_after_three_failed_moves_unless_the_maintenance_is_live_onl
 #[test]
 fn a_vm_whose_moves_lack_memory_is_not_shut_down() {
     stays_after_refusals("of memory, more than the machine can spare");
-}
-
-#[test]
-fn a_vm_that_older_nodes_cannot_serve_is_not_shut_down() {
-    stays_after_refusals(
-        "older versions of the program cannot serve disks to its version of QEMU: upgrade all nodes first",
-    );
 }
 
 #[test]

@@ -38,7 +38,9 @@ fn add_volume(state: &mut State, name: &str, count: u32, mirror: u32, owner: u64
 
 fn add_volume_of(state: &mut State, name: &str, count: u32, mirror: u32, owner: u64, stripe_width: u32) {
     let node = NodeId(owner);
-    let chunks = planner::plan_chunks_near(state, count, mirror, None, Some(node), &BTreeSet::new()).unwrap();
+    // An only copy would lie at its home, and never be spread.
+    let near = (mirror > 1).then_some(node);
+    let chunks = planner::plan_chunks_near(state, count, mirror, None, near, &BTreeSet::new()).unwrap();
     let create = fixtures::create_striped(name, stripe_width, chunks);
     state.apply_all([create, fixtures::attach(name, node, 0)]);
 }

@@ -118,7 +118,7 @@ fn one_copy_is_striped_over_the_home_and_the_other_over_all_other_nodes() {
 }
 
 #[test]
-fn hard_disks_and_clusters_of_an_older_format_stay_spread() {
+fn hard_disks_stay_spread() {
     let mut hard = Cluster::new(4, 1);
     for disk in (1..=4).map(|n| Disk(DiskUuid(n))) {
         let class = "hdd".into();
