@@ -39,8 +39,6 @@ pub(crate) enum Message {
 
 /// A command from a control thread. Replies go to the enclosed senders; a stopped reactor drops them.
 pub(crate) enum Command {
-    /// All nodes know disk format 3.
-    Upgrade,
     /// See [`Plane::set_out_after`](crate::plane::Plane::set_out_after), milliseconds.
     OutAfter(u64),
     /// A disk has a volatile cache from now on.

@@ -208,7 +208,7 @@ pub enum Cover {
     Base,
     /// Not for older data: the request is a discard, and leaves absent blocks absent.
     Nothing,
-    /// Always, but none of the reserve: the zeros hide a stripe, which may stay. Since control format 19.
+    /// Always, but none of the reserve: the zeros hide a stripe, which may stay.
     Stripe,
 }
 
@@ -233,7 +233,7 @@ pub enum Request {
         epoch: Version,
         /// Checksums, indexed by block of the extent.
         crcs: Crcs,
-        /// Their kind. CRC-32U may be sent only if all nodes know disk format 3.
+        /// Their kind.
         crc: Crc,
         /// `span.count` blocks.
         data: Payload,
@@ -336,7 +336,7 @@ pub enum Request {
     },
     /// Name the regions that have records. No data is read. Answer: `Reply::Map`.
     Map(ChunkRef),
-    /// Hash the records of each region. No data is read. Answer: `Reply::Summary`, or `Reply::Map` from a node of release 0.4.
+    /// Hash the records of each region. No data is read. Answer: `Reply::Summary`.
     Summary {
         /// The replica.
         chunk: ChunkRef,

@@ -28,7 +28,7 @@ impl Stamp {
         Version(u64::from(self.digest) << 32 | u64::from(self.config))
     }
 
-    /// The inverse of [`Stamp::pack`]. An owner without stamps sends only its configuration number.
+    /// The inverse of [`Stamp::pack`].
     pub fn unpack(Version(both): Version) -> Self {
         Stamp {
             config: both as u32,

@@ -11,7 +11,7 @@ use rayon::prelude::*;
 use unibody_dataplane::planted::{self, Bug};
 
 use crate::sim::common::pace::Pace;
-use crate::sim::common::profile::UPGRADED;
+use crate::sim::common::profile::JUNK;
 use crate::sim::common::run::{Run, Stats, guarded};
 
 /// Default number of chunks of a large volume.
@@ -132,8 +132,8 @@ impl Simulator {
         };
         let totals = Mutex::new((Stats::default(), Vec::new()));
         for_each_seed(seeds.clone(), |n| {
-            // A third of the runs each: the first disk formats, format 3, and stamps. Half of the last have used disks.
-            let seed = Pace::draw(n).seed(n + (n % 3 + n % 6 / 5) * UPGRADED);
+            // A third of the runs have disks that were used before.
+            let seed = Pace::draw(n).seed(if n % 3 == 2 { JUNK + n } else { n });
             let run = (self.run)(seed, false);
             let differs = n.is_multiple_of(twice) && run != (self.run)(seed, false);
             let (stats, failed) = &mut *totals
@@ -239,20 +239,13 @@ impl Simulator {
                     .unwrap_or(0..seeds)
                     .filter(|&seed| searches && seed != first),
             );
-            let base = if Bug::FORMAT_3.contains(&bug) || Bug::CODING.contains(&bug) {
-                UPGRADED
-            } else if Bug::SUMMARY.contains(&bug) {
-                2 * UPGRADED
-            } else {
-                0
-            };
-            let found = order.find_map(|seed| Some((seed, (self.run)(base + seed, false).verdict.err()?)));
+            let found = order.find_map(|seed| Some((seed, (self.run)(seed, false).verdict.err()?)));
             planted::set(None);
             match &found {
                 Some((seed, error)) => {
                     let error: String = error.chars().take(110).collect();
                     println!("{bug:?}: seed {seed}: {error}");
-                    self.must_pass(base + seed, &(self.run)(base + seed, false));
+                    self.must_pass(*seed, &(self.run)(*seed, false));
                 }
                 None if searches => println!("{bug:?}: not found within {seeds}"),
                 None => println!("{bug:?}: not found at seed {first}; UNIBODY_FULL=1 searches for another"),

@@ -45,7 +45,7 @@ use limits::Limits;
 pub(crate) use notices::Notices;
 use unibody_client::status::{NodeStatus, VolumeStatus};
 use unibody_dataplane::plane::{Event, Lane, Plane, ShardStatus};
-use unibody_state::{FORMAT_WITH_LOGS, NodeId};
+use unibody_state::NodeId;
 use volumes::Volumes;
 
 use crate::error::NodeError;
@@ -116,9 +116,6 @@ impl Agent {
         let (sender, inputs) = mpsc::channel();
         forward("events", events, sender.clone(), Input::Plane).map_err(NodeError::Thread)?;
         let view = setup.store.view();
-        if view.state.format >= FORMAT_WITH_LOGS {
-            plane.upgrade();
-        }
         let mut disks = Disks::new(setup.me, setup.cache_bytes, setup.faults);
         if let Some(dir) = setup.dir {
             disks.open_files(dir, &view.state)?;
@@ -260,9 +257,6 @@ impl Agent {
     /// store's present one. Returns whether the node now serves another volume.
     pub(crate) fn reconcile(&mut self, view: Arc<View>, cause: Cause) -> bool {
         let (context, state) = (&self.context, &*view.state);
-        if self.view.state.format < FORMAT_WITH_LOGS && state.format >= FORMAT_WITH_LOGS {
-            context.plane.upgrade();
-        }
         self.disks.follow(context, &view);
         self.disks.reconcile(context, state);
         self.disks.update_ledgers(context, &view.state, &self.ledgers);

@@ -98,9 +98,7 @@ impl Mirror {
                 if self.pieces[p].kind == PieceKind::Zero {
                     self.pieces[p].has_zeroed |= reply == Reply::Done;
                     // Zeros take little room in the cache of a disk.
-                    if self.is_upgraded() {
-                        bytes = BLOCK as u64;
-                    }
+                    bytes = BLOCK as u64;
                 }
                 self.count_unstable(bytes, out);
                 if present && self.chunks[c as usize].lost & bit == 0 {

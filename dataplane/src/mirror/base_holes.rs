@@ -119,9 +119,8 @@ impl Mirror {
 
     /// Whether an extent is a hole. `None` if that takes a probe.
     pub(super) fn is_hole(&self, extent: Extent) -> Option<bool> {
-        let has_base = self.has_base_at(extent.0);
-        if !has_base || !self.is_upgraded() {
-            return Some(!has_base);
+        if !self.has_base_at(extent.0) {
+            return Some(true);
         }
         let (region, bit) = locate(extent);
         let &(known, holes) = self.base_holes.found.get(region)?;

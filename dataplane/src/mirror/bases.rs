@@ -158,8 +158,7 @@ impl Mirror {
     ) {
         let (edge, from, _, data) = self.next_of_base(p);
         let asked = match edge {
-            0 if self.is_upgraded() => self.pieces[p].bad,
-            0 => self.missing_run(p),
+            0 => self.pieces[p].bad,
             _ => 1 << from,
         };
         self.pieces[p].found = Some(Found {

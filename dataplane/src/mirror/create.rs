@@ -102,7 +102,7 @@ impl Mirror {
     pub(super) fn created(&mut self, c: u32, slot: u8, incarnation: u32, done: bool, full: bool) {
         self.agenda.creating -= 1;
         self.load(c);
-        let (is_upgraded, chunk) = (self.is_upgraded(), &mut self.chunks[c as usize]);
+        let chunk = &mut self.chunks[c as usize];
         let there = &mut chunk.slots[usize::from(slot)];
         if !there.used || there.incarnation != incarnation || !there.creating {
             return;
@@ -111,7 +111,8 @@ impl Mirror {
         if done {
             there.present = true;
             if there.state == SlotState::Rebuilding && there.lost == ReplicaFault::No {
-                (there.active, chunk.shortcut.needs_map) = (true, is_upgraded);
+                there.active = true;
+                chunk.shortcut.needs_map = true;
                 there.clean = if planted::on(Bug::PromoteWithoutCompare) {
                     !0
                 } else {

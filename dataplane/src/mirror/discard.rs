@@ -14,10 +14,9 @@ impl Mirror {
     /// Decides whether a piece of zeros is a discard that hides older data. Returns false if it was requeued.
     #[inline(never)]
     pub(super) fn admit_zeros(&mut self, p: u32, out: &mut Vec<Effect>) -> bool {
-        let (piece, is_upgraded) = (&self.pieces[p], self.is_upgraded());
+        let piece = &self.pieces[p];
         let (op, (c, region)) = (&self.ops[piece.op as usize], piece.place());
-        let may_hide =
-            is_upgraded && op.kind == OpKind::Discard && usize::from(piece.count) == BLOCKS_PER_EXTENT;
+        let may_hide = op.kind == OpKind::Discard && usize::from(piece.count) == BLOCKS_PER_EXTENT;
         let may_wait = self.now - op.progress < WAIT_MS.min(self.timeouts.io_ms(&self.limits) / 2);
         let chunk = &self.chunks[c as usize];
         // Without a snapshot, a clone changes the newest record in place.

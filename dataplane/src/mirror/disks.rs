@@ -56,9 +56,7 @@ impl Mirror {
                 Phase::New | Phase::Detached | Phase::Fenced | Phase::Failed
             )
         {
-            let stamp = Some(self.stamp())
-                .filter(|stamp| stamp.is_set())
-                .unwrap_or_default();
+            let stamp = self.config.stamp;
             self.send(d as u16, stamp.config, Purpose::Seal, Request::Seal, out);
         }
     }

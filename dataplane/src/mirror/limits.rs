@@ -50,8 +50,6 @@ pub struct Limits {
     pub old_copy_ms: u64,
     /// A region is cold after this time at the latest, whatever its volume asks for.
     pub cold_ms: u64,
-    /// Whether disks get the volume's stamp, which raises them to format 5.
-    pub stamps: bool,
 }
 
 impl Default for Limits {
@@ -75,7 +73,6 @@ impl Default for Limits {
             away_ms: 600_000,
             old_copy_ms: 0,
             cold_ms: u64::MAX,
-            stamps: true,
             versions: 1 << (Version::COUNTER_BITS - 2),
         }
     }

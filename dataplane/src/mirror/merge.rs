@@ -4,7 +4,7 @@
 //! Like a write, it must not become stable before all members have it.
 //!
 //! Otherwise the older blocks are copied into the newer record, and the sweep removes the older one after a flush. That is for replicas
-//! which have just been repaired, and those of older releases.
+//! which have just been repaired, and for more blocks than a merge in place may bring.
 
 use super::chunk::slots;
 use super::requests::Step;

@@ -245,7 +245,7 @@ impl Mirror {
             ..limits
         };
         let mut mirror = Mirror {
-            crc: crate::checksum::Crc::C,
+            crc: crate::checksum::Crc::U,
             config: VolumeConfig {
                 chunks: Placement::default(),
                 code: crate::config::Code::default(),

@@ -199,7 +199,7 @@ impl Default for Piece {
             version: Version::ZERO,
             since: Version::ZERO,
             crcs: [0; 16],
-            crc: Crc::C,
+            crc: Crc::U,
             skip: 0,
             want: 0,
             flush_disk: 0,

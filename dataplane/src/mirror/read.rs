@@ -71,8 +71,7 @@ impl Mirror {
     pub(super) fn disk_of_run(&self, p: u32) -> Option<u16> {
         let (piece, (op, extent, disk)) = (&self.pieces[p], self.last_read);
         let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
-        // Nodes from before stamps join no reads.
-        (follows && self.is_upgraded()).then_some(disk)
+        follows.then_some(disk)
     }
 
     /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may

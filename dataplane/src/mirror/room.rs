@@ -63,7 +63,7 @@ impl Mirror {
     }
 
     pub(super) fn retry_crowded(&mut self) {
-        if self.coding.is_on && self.config.history.has_base && self.is_upgraded() {
+        if self.coding.is_on && self.config.history.has_base {
             // Only the first discards find room for their probes, so those that have waited longest go first.
             self.crowded.reverse();
         }

@@ -43,8 +43,8 @@ impl Mirror {
         let mut header = self.header();
         let d = usize::from(disk);
         match &request {
-            Request::Seal => (self.disks[d].heard, header.stable) = (Version::ZERO, self.stamp().pack()),
-            Request::Stamp => header.stable = self.stamp().pack(),
+            Request::Seal => (self.disks[d].heard, header.stable) = (Version::ZERO, self.config.stamp.pack()),
+            Request::Stamp => header.stable = self.config.stamp.pack(),
             Request::Read {
                 span,
                 view: View::Base(_),

@@ -9,29 +9,12 @@ use super::requests::{Pending, Purpose};
 use super::{Effect, Mirror};
 use crate::config::VolumeConfig;
 use crate::replica::{Reply, Request};
-use crate::stamp::Stamp;
 
 impl Mirror {
-    /// Whether the volume has a stamp, so that no node runs release 0.3 or older.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.stamp().is_set()
-    }
-
-    /// What a seal or a stamp tells a disk.
-    pub(super) fn stamp(&self) -> Stamp {
-        match self.limits.stamps && self.config.stamp.is_set() {
-            true => self.config.stamp,
-            false => Stamp {
-                config: self.config.config,
-                digest: 0,
-            },
-        }
-    }
-
     /// Takes the stamp of the next configuration. Call this before anything follows from that.
     pub(super) fn follow_stamp(&mut self, new: &VolumeConfig, has_new_slots: bool, out: &mut Vec<Effect>) {
         let old = &mut self.config;
-        if std::mem::replace(&mut old.stamp, new.stamp) == new.stamp || !self.limits.stamps {
+        if std::mem::replace(&mut old.stamp, new.stamp) == new.stamp {
             return;
         }
         let (before, now) = (&old.history, &new.history);
@@ -49,9 +32,9 @@ impl Mirror {
 
     /// Sends the stamp to a sealed disk that lacks it.
     pub(super) fn send_stamp(&mut self, d: usize, out: &mut Vec<Effect>) {
-        let (stamp, is_active) = (self.stamp(), self.is_active());
+        let (stamp, is_active) = (self.config.stamp, self.is_active());
         let disk = &mut self.disks[d];
-        let lacks = is_active && stamp.is_set() && disk.sealed && disk.stamp < stamp.config;
+        let lacks = is_active && disk.sealed && disk.stamp < stamp.config;
         disk.awaits_stamp = lacks && disk.stamp < self.stamp_needed;
         self.may_await_stamp |= disk.awaits_stamp;
         if lacks && !disk.resealing {

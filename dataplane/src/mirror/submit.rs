@@ -88,8 +88,8 @@ impl Mirror {
         self.pump(out);
     }
 
-    /// Sets the kind of the checksums that [`Mirror::submit`] gets from now on.
-    #[inline]
+    /// Sets the kind of the checksums that [`Mirror::submit`] gets from now on. A node keeps the default, CRC-32U. The simulators
+    /// also write CRC-32C, because old disks have such blocks, which the mirror must read, compare and repair.
     pub fn use_crc(&mut self, crc: crate::checksum::Crc) {
         self.crc = crc;
     }

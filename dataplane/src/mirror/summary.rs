@@ -68,7 +68,7 @@ impl Mirror {
         }
     }
 
-    /// Judges the answers of all members. A node that knows no summaries has answered with a map, which proves nothing new.
+    /// Judges the answers of all members.
     pub(super) fn end_summary(&mut self, t: usize) {
         let task = &mut self.tasks[t];
         let (c, first, work, in_sync) = (task.chunk, task.region, task.work, task.in_sync);

@@ -54,9 +54,7 @@ impl Mirror {
 
     /// Queues a region in which a record may have lost its last data.
     pub(super) fn sweep_later(&mut self, chunk: u32, region: u8) {
-        let history = &self.config.history;
-        let can_free = self.is_upgraded() || !history.has_base && !history.has_clones;
-        if !history.is_plain() && can_free && !self.has_columns(chunk) {
+        if !self.config.history.is_plain() && !self.has_columns(chunk) {
             self.sweep_discards(chunk, region);
         }
     }
@@ -65,7 +63,7 @@ impl Mirror {
         self.sweeps.add(Visit {
             chunk,
             region,
-            is_extra: self.is_upgraded(),
+            is_extra: true,
             ..Visit::default()
         });
     }
@@ -212,10 +210,7 @@ impl Mirror {
         let (history, task) = (&self.config.history, &self.tasks[t]);
         // A clone may read a stale replica, on which the older records are still there.
         let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk as usize].len();
-        let can_free = match self.is_upgraded() && !self.has_columns(task.chunk) {
-            true => is_whole || !history.has_clones,
-            false => (self.is_upgraded() || !history.has_base) && !history.has_clones,
-        };
+        let can_free = !history.has_clones || is_whole && !self.has_columns(task.chunk);
         if !can_free || task.given_up | task.in_doubt != 0 {
             return;
         }

@@ -84,7 +84,6 @@ impl Mirror {
         let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
         self.count_begun(work);
-        let names_epoch = self.is_upgraded();
         let task = &mut self.tasks[t];
         *task = Task {
             memory: task.memory.take(),
@@ -94,7 +93,6 @@ impl Mirror {
             region,
             epoch: if is_plain { Version::ZERO } else { HEAD },
             probing: !work.sums(),
-            names_epoch,
             began: self.now,
             merge_max: u8::MAX,
             verify: verify && !work.sums(),
@@ -424,9 +422,8 @@ impl Mirror {
             return self.remove_records(t, out);
         }
         // A failed attempt may have copied a record with a stable version, which the coding would take for durable.
-        let was_unequal = self.coding.is_on
-            && self.is_upgraded()
-            && self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
+        let was_unequal =
+            self.coding.is_on && self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
         if task.in_doubt == 0
             && !task.installed
             && !was_unequal
@@ -489,7 +486,7 @@ impl Mirror {
                 // The scrub never ends, so a pass must not wait for its regions.
                 false => self.sweep_discards(c, region),
             }
-        } else if task.has_zeros && matches!(task.work, Work::Resync | Work::Rebuild) && self.is_upgraded() {
+        } else if task.has_zeros && matches!(task.work, Work::Resync | Work::Rebuild) {
             // An earlier owner may have left them.
             self.sweep_later(c, region);
         }

@@ -144,8 +144,6 @@ pub(super) struct Task {
     /// The regions that a summary is for, and the answer of each member.
     pub(super) to_summarise: u64,
     pub(super) summaries: Vec<Option<Reply>>,
-    /// Its reads name their epoch even if it is the only one. Nodes of the first wire version do not know that.
-    pub(super) names_epoch: bool,
     pub(super) verify: bool,
     /// The bytes of all extents are compared, not only of those in doubt.
     pub(super) is_thorough: bool,
@@ -251,11 +249,7 @@ impl Task {
 
     /// The view that shows the records of the present epoch.
     pub(super) fn view(&self) -> View {
-        if self.has_upper || self.names_epoch {
-            View::Epoch(self.epoch)
-        } else {
-            View::All
-        }
+        View::Epoch(self.epoch)
     }
 
     /// Whether the task is resyncing a region, as opposed to being free or waiting for abandoned requests.

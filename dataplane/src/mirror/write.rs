@@ -61,7 +61,7 @@ impl Mirror {
                     },
                     cover: match self.ops[piece.op as usize].kind {
                         _ if piece.epoch == Version::ZERO => Cover::Data,
-                        OpKind::Zero { .. } if piece.covers && self.config.stamp.is_set() => Cover::Stripe,
+                        OpKind::Zero { .. } if piece.covers => Cover::Stripe,
                         _ if piece.covers => Cover::Base,
                         OpKind::Discard if piece.hides => Cover::Data,
                         OpKind::Discard => Cover::Nothing,

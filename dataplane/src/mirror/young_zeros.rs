@@ -32,9 +32,7 @@ impl YoungZeros {
 impl Mirror {
     /// Whether a record of zeros has to stay for now. If so, its region is swept again later.
     pub(super) fn keeps_zeros(&mut self, place: (u32, u8), record: Record) -> bool {
-        let stays = self.limits.keep_zeros_ms > 0
-            && (record.epoch > self.epoch || self.is_upgraded())
-            && record.image.version > self.young_zeros.old;
+        let stays = self.limits.keep_zeros_ms > 0 && record.image.version > self.young_zeros.old;
         if stays {
             self.sweep_when_old(place, record.image.version);
         }

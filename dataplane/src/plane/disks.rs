@@ -23,11 +23,6 @@ impl Plane {
         Ok(())
     }
 
-    /// Makes the owners of this node write with CRC-32U, which raises their disks to format 3. All nodes must know that format.
-    pub fn upgrade(&self) {
-        self.send_all(|| Command::Upgrade);
-    }
-
     /// Sets how long a disk that is away may still return. Volumes that are added from now on give up no block for that long if it has
     /// an old copy or a column there.
     pub fn set_out_after(&self, time: std::time::Duration) {

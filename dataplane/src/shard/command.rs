@@ -14,7 +14,6 @@ impl Shard {
             }
             Command::DiskUp(up) => self.disk_up(up),
             Command::DiskDown(disk) => self.disk_down(disk),
-            Command::Upgrade => self.ops.crc = crate::checksum::Crc::U,
             Command::OutAfter(ms) => self.volumes.out_after_ms = ms,
             Command::CacheAppeared(disk) => {
                 if let Some(served) = self.local_disks.store_mut(disk) {

@@ -43,8 +43,6 @@ enum State {
 
 #[derive(Debug)]
 struct Op {
-    /// The kind of the checksums of its window.
-    crc: checksum::Crc,
     state: State,
     volume: VolumeIndex,
     queue: u32,
@@ -84,14 +82,11 @@ pub(super) struct Ops {
     slots: Vec<Op>,
     free: Vec<u32>,
     crcs: Box<[u32; BLOCKS_MAX + 1]>,
-    /// Their kind.
-    pub(super) crc: checksum::Crc,
 }
 
 impl Ops {
     pub(super) fn new(max: usize) -> Self {
         let idle = || Op {
-            crc: checksum::Crc::C,
             state: State::Free,
             volume: VolumeIndex(0),
             queue: 0,
@@ -122,7 +117,6 @@ impl Ops {
             slots: (0..max).map(|_| idle()).collect(),
             free: (0..max as u32).rev().collect(),
             crcs: Box::new([0; BLOCKS_MAX + 1]),
-            crc: checksum::Crc::C,
         }
     }
 
@@ -267,8 +261,6 @@ impl Shard {
         let name = volume.names.take(id);
         let op = &mut self.ops.slots[id as usize];
         op.name = name;
-        op.crc = self.ops.crc;
-        volume.mirror.use_crc(op.crc);
         op.since.get_or_insert(self.clock.now());
         volume.mirror.submit(
             name,

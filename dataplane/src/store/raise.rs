@@ -42,7 +42,7 @@ impl Raise {
 }
 
 impl Store {
-    /// Whether the disk has had a stamp, so that no node runs release 0.3 or older. Until then it works as in those releases.
+    /// Whether the disk has had a stamp. Until then the store does nothing that the format of the disk may not allow.
     #[inline]
     pub(super) fn is_upgraded(&self) -> bool {
         self.layout.superblock.format >= FORMAT_STAMPS

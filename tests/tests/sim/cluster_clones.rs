@@ -34,6 +34,6 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
 
-    const FOUND: &[(Bug, u64, u64)] = &[(Bug::BaseDropped, 100, 2), (Bug::ZeroIsAbsent, 100, 2)];
+    const FOUND: &[(Bug, u64, u64)] = &[(Bug::BaseDropped, 100, 2), (Bug::ZeroIsAbsent, 100, 4)];
     CLUSTER.finds(FOUND, &[Bug::SNAPSHOTS]);
 }

@@ -59,7 +59,7 @@ fn regressions() {
 #[test]
 fn the_read_of_an_outdated_column_is_found() {
     use unibody_dataplane::planted::Bug;
-    CLUSTER.finds_wrong_read(Bug::OlderColumnRead, (1_024_966..).step_by(64).take(400));
+    CLUSTER.finds_wrong_read(Bug::OlderColumnRead, (31_942..).step_by(128).take(400));
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn seeds() {
 fn regressions() {
     CLUSTER.regressions(&[
         (654, "a hurried attach dropped the only replica without rot"),
-        (2_000_060, "the same with stamps"),
+        (2_000_060, "the same"),
     ]);
 }
 

@@ -2,7 +2,6 @@
 
 use unibody_tests::seeds::{Seeds, Simulator, amount, for_each_seed};
 use unibody_tests::sim::common::pace::Pace;
-use unibody_tests::sim::common::profile::STAMPED;
 use unibody_tests::sim::node;
 use unibody_tests::sim::node::script;
 
@@ -51,7 +50,7 @@ fn regressions() {
 #[test]
 fn the_read_of_an_outdated_column_is_found() {
     use unibody_dataplane::planted::Bug;
-    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_007_213..).step_by(16).take(400));
+    NODE.finds_wrong_read(Bug::OlderColumnRead, (1_008_061..).step_by(16).take(400));
 }
 
 #[test]
@@ -66,16 +65,18 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     const FOUND: &[(Bug, u64, u64)] = &[
-        (Bug::SinkWhileBuilding, 1_000, 37),
-        (Bug::ShedUnproved, 1_000, 19),
+        (Bug::SinkWhileBuilding, 1_000, 41),
+        (Bug::ShedBeforeFlush, 1_000, 6),
+        (Bug::ZerosBeforeRecord, 2_000, 475),
+        (Bug::ShedUnproved, 1_000, 17),
         (Bug::ZerosSwept, 1_000, 0),
-        (Bug::ZeroIgnoresStripe, 1_000, 3),
+        (Bug::ZeroIgnoresStripe, 1_000, 2),
         (Bug::WriteLeavesMask, 1_000, 3),
-        (Bug::FilledIgnored, 1_000, 28),
-        (Bug::OldReaderServed, 1_000, 16),
-        (Bug::SweptEarly, 1_000, 62),
-        (Bug::SettleUnmended, 1_000, 28),
-        (Bug::ColumnDroppedEarly, 1_000, 30),
+        (Bug::FilledIgnored, 1_000, 60),
+        (Bug::OldReaderServed, 1_000, 126),
+        (Bug::SweptEarly, 1_000, 88),
+        (Bug::SettleUnmended, 1_000, 490),
+        (Bug::ColumnDroppedEarly, 1_000, 51),
     ];
     NODE.finds(FOUND, &[Bug::CODING]);
 }
@@ -85,7 +86,7 @@ fn a_crash_at_any_write_of_the_coding_loses_nothing() {
     let scripts = script::CODED.len() as u64;
     for_each_seed(0..2 * scripts * amount(1, 4), |n| {
         let (name, steps) = script::CODED[(n % scripts) as usize];
-        let draw = Pace::draw(n).seed(n / scripts / 2 + n / scripts % 2 * STAMPED);
+        let draw = Pace::draw(n).seed(n / scripts);
         let all = script::exhaust(steps, draw);
         assert!(
             all.failed.is_none() && all.runs > 100,
@@ -98,12 +99,7 @@ fn a_crash_at_any_write_of_the_coding_loses_nothing() {
 #[test]
 fn the_scripts_find_planted_bugs() {
     use unibody_dataplane::planted::{self, Bug};
-    for (bug, n) in [
-        (Bug::ZerosBeforeRecord, 0),
-        (Bug::WriteInEpochZero, 0),
-        (Bug::SinkBeforeHold, 1),
-        (Bug::ShedBeforeFlush, 1),
-    ] {
+    for (bug, n) in [(Bug::WriteInEpochZero, 0), (Bug::SinkBeforeHold, 1)] {
         planted::set(Some(bug));
         assert!(
             (0..4).any(|draw| script::exhaust(script::CODED[n].1, draw).failed.is_some()),

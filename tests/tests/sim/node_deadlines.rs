@@ -6,7 +6,7 @@ use unibody_tests::sim::common::pace::Pace;
 use unibody_tests::sim::meter::{Kind, Load, Meter};
 use unibody_tests::sim::node;
 
-/// Seeds from this one on have the newest formats, and no other test runs them.
+/// No other test runs the seeds from this one on.
 const FIRST: u64 = 1_000_000_000;
 
 const DEADLINES: Simulator = Simulator {

@@ -41,8 +41,8 @@ fn a_sweep_that_is_interrupted_twice_leaves_no_bad_blocks() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
     const FOUND: &[(Bug, u64, u64)] = &[
-        (Bug::CodeFreezesData, 300, 30),
-        (Bug::TrimNeedsRedundancy, 300, 18),
+        (Bug::CodeFreezesData, 300, 2),
+        (Bug::TrimNeedsRedundancy, 300, 7),
         (Bug::StableUntold, 300, 0),
     ];
     NODE.finds(FOUND, &[Bug::CODING, Bug::MIRROR]);

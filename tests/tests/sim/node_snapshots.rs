@@ -75,22 +75,34 @@ fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
 
     const FOUND: &[(Bug, u64, u64)] = &[
-        (Bug::BaseDropped, 100, 1),
+        (Bug::BaseDropped, 100, 5),
         (Bug::ChangesOnlyNewer, 800, 14),
-        (Bug::CutBeforeStable, 100, 6),
-        (Bug::CutKeepsEpoch, 100, 4),
+        (Bug::CutBeforeStable, 100, 39),
+        (Bug::CutKeepsEpoch, 100, 2),
         (Bug::DiscardBelowCut, 100, 3),
         (Bug::DoorLeaks, 100, 15),
-        (Bug::FirstWriteUnmarked, 800, 233),
+        (Bug::FirstWriteUnmarked, 800, 171),
         (Bug::GivenUpUndoneEarly, 300, 21),
-        (Bug::HeadShowsAbandoned, 100, 4),
-        (Bug::MissingShowsOlder, 3_000, 110),
+        (Bug::HeadShowsAbandoned, 100, 1),
+        (Bug::MissingShowsOlder, 3_000, 182),
         (Bug::RebuildHeadOnly, 100, 31),
-        (Bug::RemoveBeforeFlush, 2_000, 631),
-        (Bug::RewriteKeepsMark, 2_000, 1367),
-        (Bug::SweepAcrossViews, 100, 0),
-        (Bug::SweepIgnoresCut, 300, 34),
+        (Bug::RewriteKeepsMark, 2_000, 539),
+        (Bug::SweepAcrossViews, 100, 1),
+        (Bug::SweepIgnoresCut, 300, 2),
         (Bug::ZeroIsAbsent, 100, 11),
     ];
     SNAPSHOTS.finds(FOUND, &[Bug::SNAPSHOTS]);
+}
+
+/// Most merges are in place, so the seeds rarely crash during one that copies.
+#[test]
+fn a_crash_during_a_merge_that_copies_loses_nothing() {
+    let failed = || node::script::exhaust(node::script::MERGED_BY_COPY, 4).failed;
+    assert_eq!(failed(), None);
+    #[cfg(feature = "planted")]
+    {
+        use unibody_dataplane::planted::{self, Bug};
+        planted::set(Some(Bug::RemoveBeforeFlush));
+        assert!(failed().is_some());
+    }
 }

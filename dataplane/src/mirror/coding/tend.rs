@@ -28,7 +28,7 @@ impl Mirror {
         sealed: &crate::replica::Sealed,
         out: &mut Vec<Effect>,
     ) {
-        if !self.disks[usize::from(d)].sealed || !self.config.stamp.is_set() {
+        if !self.disks[usize::from(d)].sealed {
             return;
         }
         for found in sealed.chunks.iter().map(|held| held.chunk) {

@@ -44,7 +44,7 @@ impl Mirror {
             .ripe
             .zip(unripe)
             .is_some_and(|(ripe, from)| ripe.version >= from);
-        let is_batched = self.is_upgraded() && self.coding.heat.fill < FULL && errand.urge != Urge::Trim;
+        let is_batched = self.coding.heat.fill < FULL && errand.urge != Urge::Trim;
         // A rebuilding replica could be the only one that keeps a merge, and no dirty mark would tell.
         let may_merge =
             is_batched && task.merge_max > 0 && task.given_up == 0 && task.members == task.in_sync;

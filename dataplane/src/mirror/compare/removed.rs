@@ -30,7 +30,7 @@ impl Task {
 impl Mirror {
     /// Begins or continues a survey with the digests that have arrived. Returns whether the task waits for further ones.
     pub(super) fn survey_beneath(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
-        let (history, is_upgraded) = (&self.config.history, self.is_upgraded());
+        let history = &self.config.history;
         let task = &mut self.tasks[t];
         if task.survey.is_running {
             for slot in slots(task.in_sync) {
@@ -49,7 +49,6 @@ impl Mirror {
             let differs = |e| task.version_of(e) != Version::ZERO && task.without_record(e).next().is_some();
             if [Version::ZERO, task.survey.epoch].contains(&task.epoch)
                 || is_lowest
-                || !is_upgraded
                 || !(0..EXTENTS_PER_REGION).any(differs)
             {
                 return false;

@@ -134,16 +134,10 @@ fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
     assert_eq!(change, Some(Change::Columns(vec![(2, HomeState::Whole)])));
 }
 
-/// A volume with stamps and one stripe.
-fn stamped() -> Scene {
+/// A volume with one stripe, which ripens in a second.
+fn ripening() -> Scene {
     let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
     scene.mirror.limits.ripen_ms = 1_000;
-    scene.config.stamp = crate::stamp::Stamp {
-        config: scene.config.config + 1,
-        digest: 7,
-    };
-    scene.follow();
-    scene.play();
     scene
 }
 
@@ -162,7 +156,7 @@ fn hide_stripe(scene: &mut Scene, arena: &Arena) {
 
 /// That volume, 2.5 s after such a write. No flush of one disk has ended since.
 fn rewritten(slow: u16) -> Scene {
-    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    let (mut scene, arena) = (ripening(), Arena::new(1).unwrap());
     scene.flushes_lost.push(VolumeDisk(slow));
     hide_stripe(&mut scene, &arena);
     scene.pass(100, 2_500);
@@ -171,7 +165,7 @@ fn rewritten(slow: u16) -> Scene {
 
 /// That volume at 2.5 s, half a second after such a write. Its visit waits for an allowance.
 fn unvisited(arena: &Arena) -> Scene {
-    let mut scene = stamped();
+    let mut scene = ripening();
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     scene.pass(100, 2_000);
     hide_stripe(&mut scene, arena);
@@ -235,7 +229,7 @@ fn stalled_coding_makes_a_discard_skip_stripes_only_if_nothing_lacks_room() {
 /// Two stripes that are half hidden would return no slot.
 #[test]
 fn a_discard_spends_the_last_slots_on_one_stripe() {
-    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    let (mut scene, arena) = (ripening(), Arena::new(1).unwrap());
     scene.pass(100, 2_000);
     scene.rooms_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     let tell_spare = |scene: &mut Scene, spare: u32| {
@@ -434,14 +428,10 @@ fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
 }
 
 impl Scene {
-    /// A clone with stamps, whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
+    /// A clone whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
     fn trimmed_clone() -> (Scene, Base) {
         let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
         let base = scene.add_coded_base();
-        scene.config.stamp = crate::stamp::Stamp {
-            config: scene.config.config + 1,
-            digest: 7,
-        };
         scene.follow();
         scene.play();
         scene.mirror.load(0);

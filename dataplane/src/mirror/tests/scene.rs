@@ -127,7 +127,7 @@ impl Scene {
                 .collect(),
             history: Default::default(),
             code: Default::default(),
-            stamp: Default::default(),
+            stamp: crate::stamp::Stamp { config: 1, digest: 1 },
             salvage: None,
         };
         let mut scene = Scene {

@@ -3,7 +3,6 @@
 use super::*;
 use crate::planted::{Bug, holds_without};
 use crate::replica::{Reply, Summary};
-use crate::stamp::Stamp;
 
 type Step = fn(&mut Scene, &Arena);
 const NOTHING: Step = |_, _| {};
@@ -11,12 +10,6 @@ const NOTHING: Step = |_, _| {};
 /// A scene whose second disk has returned, and has answered with these records in its map. The first has some in region 0.
 fn returned(records: u64, arena: &Arena) -> Scene {
     let mut scene = Scene::settled(arena);
-    scene.config.config += 1;
-    scene.config.stamp = Stamp {
-        config: scene.config.config,
-        digest: 1,
-    };
-    scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     (scene.rebuilds, scene.maps) = (true, Some([1, records]));
     scene.disk_goes(2);
@@ -90,24 +83,4 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
     for (bug, before, after) in cases {
         holds_without(bug, || !is_skipped(before, after));
     }
-}
-
-#[test]
-fn a_node_that_answers_a_summary_with_a_map_is_rebuilt_by_digests() {
-    let arena = Arena::new(1).unwrap();
-    let mut scene = returned(1, &arena);
-    scene.stuck.clear();
-    scene.mirror.allow(crate::pace::UNPACED, &mut scene.out);
-    scene.play();
-    let digests = scene.digests;
-    for id in std::mem::take(&mut scene.stuck) {
-        let map = Reply::Map {
-            records: 1,
-            in_doubt: 0,
-            extents: 0,
-        };
-        scene.mirror.replied(id, map, &mut scene.out);
-    }
-    scene.pass(5_100, 8_000);
-    assert!(scene.digests > digests && scene.config.chunks[0][1].state == SlotState::InSync);
 }

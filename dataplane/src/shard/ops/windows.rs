@@ -1,7 +1,7 @@
 //! The windows of a read, a write or a write of zeros: which memory they use, and where their bytes are copied.
 
 use crate::buffers::Lent;
-use crate::checksum;
+use crate::checksum::{self, Crc};
 use crate::frontend::{Kind, Range};
 use crate::ids::BLOCK;
 use crate::memory::Payload;
@@ -48,7 +48,7 @@ impl Shard {
                 let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
                 // SAFETY: only this operation uses the segments, and each holds whole blocks. The guest's buffer covers
                 // the request's length, and the queue keeps it mapped until completion.
-                unsafe { checksum::copy_in(guest, seg.ptr, now, self.ops.crc) };
+                unsafe { checksum::copy_in(guest, seg.ptr, now, Crc::U) };
                 guest = guest.advance(seg.len as usize);
                 crcs = rest;
             }
@@ -83,7 +83,7 @@ impl Shard {
             unsafe { checksum::gather(guest, take, seg.ptr.wrapping_add(skip)) };
             let (now, rest) = crcs.split_at_mut(seg.len as usize / BLOCK);
             // SAFETY: the segment is fully initialised, and only this operation uses it.
-            unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now, self.ops.crc.mask()) };
+            unsafe { checksum::sums(Payload::new(std::slice::from_ref(seg)), now, Crc::U.mask()) };
             guest = guest.advance(take);
             crcs = rest;
             (skip, left) = (0, left - take);
@@ -179,7 +179,7 @@ impl Shard {
             }
         }
         // SAFETY: whole blocks of this operation's own memory, which no device uses now.
-        let crc = |block: *mut u8| op.crc.of(unsafe { std::slice::from_raw_parts(block, BLOCK) });
+        let crc = |block: *mut u8| Crc::U.of(unsafe { std::slice::from_raw_parts(block, BLOCK) });
         (head.map(|_| crc(first)), tail.map(|_| crc(last)))
     }
 }

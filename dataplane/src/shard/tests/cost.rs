@@ -10,7 +10,6 @@ use std::cell::Cell;
 use super::served::{BATCH, Served, VOLUME};
 use crate::checksum::Crc;
 use crate::ids::BLOCK;
-use crate::messages::Command;
 
 /// For each kind of request its instructions: `kind copies bytes depth instructions`.
 const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/shard/tests/cost.txt");
@@ -105,7 +104,6 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
             panic!("{line}")
         };
         let mut served = Served::new(copies as u16);
-        served.scene.shard.command(Command::Upgrade);
         served.batch = depth as u16;
         served.guest.shared.set_write_through(false);
         let mut batch = || {

@@ -10,6 +10,9 @@ use crate::frontend::tests::BUFFER_AT;
 /// A time after all real ticks of a test, milliseconds.
 const LATER: u64 = 3_600_000;
 
+/// A write of so many bytes goes to its slot. A smaller one may be carried, and its extent has no direct read meanwhile.
+const UNCARRIED: usize = 8 * BLOCK;
+
 /// The completions of direct reads, while they are held back.
 type Held = Arc<Mutex<Option<Vec<Completion>>>>;
 
@@ -70,8 +73,8 @@ fn reading(disks: u16) -> (Served, Vec<Held>) {
 fn write(served: &mut Served, byte: u8) {
     served.guest.write(BUFFER_AT, &[byte; 3 * BLOCK]);
     // The first read may have to tell the disk the stable version.
-    for write in [true, false] {
-        served.offer(write, BLOCK);
+    for (write, len) in [(true, UNCARRIED), (false, BLOCK)] {
+        served.offer(write, len);
         served.until(Served::is_answered);
     }
     served.scene.shard.stats.direct_reads = 0;
@@ -114,16 +117,24 @@ fn reads_go_directly_to_memory_and_to_disks_that_take_time_and_use_all_replicas(
 #[test]
 fn a_read_of_a_block_that_was_written_meanwhile_does_not_count_even_with_the_new_checksum() {
     let (mut served, held) = reading(1);
-    let (new, name) = ([2; BLOCK], crate::mirror::OpId(100));
-    let crc = crate::checksum::crc32c(&new);
+    let (new, name) = ([2; UNCARRIED], crate::mirror::OpId(100));
+    let crc = crate::checksum::Crc::U.of(&new[..BLOCK]);
     let segs = [crate::memory::Seg {
         ptr: new.as_ptr().cast_mut(),
-        len: BLOCK as u32,
+        len: UNCARRIED as u32,
     }];
     let shard = &mut served.scene.shard;
     let (mirror, mut effects) = (&mut shard.volumes.get_mut(VOLUME).unwrap().mirror, Vec::new());
     let (kind, data) = (crate::mirror::OpKind::Write, crate::memory::Payload::new(&segs));
-    mirror.submit(name, kind, 0, BLOCK as u64, data, &[crc], &mut effects);
+    mirror.submit(
+        name,
+        kind,
+        0,
+        UNCARRIED as u64,
+        data,
+        &[crc; UNCARRIED / BLOCK],
+        &mut effects,
+    );
     let Some(crate::mirror::Effect::Send {
         id, header, request, ..
     }) = effects.pop()
@@ -217,8 +228,8 @@ fn a_read_still_counts_after_a_tick_that_comes_after_a_long_sleep() {
 fn one_read_after_flushed_writes_tells_the_disk_the_stable_version() {
     let mut served = Served::new(1);
     served.scene.stop_ticks();
-    for write in [true, false] {
-        served.offer(write, BLOCK);
+    for (write, len) in [(true, UNCARRIED), (false, BLOCK)] {
+        served.offer(write, len);
         served.until(Served::is_answered);
     }
     assert_eq!(served.scene.shard.stats.direct_reads, u64::from(BATCH) - 1);

@@ -330,6 +330,7 @@ fn beside_a_quiet_volume_a_large_request_is_served_in_parts() {
     served.offer(true, data.len());
     served.scene.shard.poll_queues();
     assert_eq!(served.scene.shard.stats.copied_in, EXTENT as u64);
+    served.scene.shard.carry();
     served.until(Served::is_answered);
     served.guest.write(BUFFER_AT, &vec![0; data.len()]);
     served.offer(false, data.len());

@@ -159,7 +159,6 @@ impl Cluster {
             ripen_ms: base.cold_ms,
             away_ms: 30_000,
             old_copy_ms: 30_000,
-            stamps: base.is_stamped(),
             keep_zeros_ms: base.keep_zeros_ms,
             ..Limits::default()
         };

@@ -61,7 +61,7 @@ impl Cluster {
             cache_bytes: self.profile.base.cache_bytes,
             recorded,
             accepted,
-            upgrade: self.profile.base.upgrades_at_once(),
+            upgrade: !self.profile.base.has_old_disks(),
         };
         let (mut store, report) = match Store::open(&mut entry.disk, &options) {
             Err(OpenError::Older { found, recorded }) if entry.replaced => {
@@ -318,7 +318,7 @@ impl Cluster {
         let Some(victim) = self.victim else { return };
         let data = self.data(victim);
         let mut used = self.drives[victim].disk.used();
-        let is_log = |block| self.profile.base.is_upgraded() && self.drives[victim].disk.is_in_log(block);
+        let is_log = |block| self.drives[victim].disk.is_in_log(block);
         used.retain(|&block| data.contains(&block) && !is_log(block));
         if used.is_empty() {
             return;

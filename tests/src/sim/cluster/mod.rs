@@ -46,7 +46,7 @@ use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{Mirror, RequestId};
 use unibody_dataplane::replica::{Header, Reply, Request};
 use unibody_dataplane::store::{Position, Store};
-use unibody_state::{Applied, Command, FORMAT, NodeId, OlderDisk, Refused, State};
+use unibody_state::{Applied, Command, NodeId, OlderDisk, Refused, State};
 
 use self::consensus::Consensus;
 use self::link::Link;
@@ -319,14 +319,14 @@ pub fn run_seed(seed: u64, trace: bool) -> Run {
 /// Runs a seed in which owners take snapshots.
 pub fn run_with_snapshots(seed: u64, trace: bool) -> Run {
     let profile = Profile::paced(seed, |seed| snapshots::profile(seed, 1));
-    guarded(move || finish(with_snapshots(profile, trace)))
+    guarded(move || run(profile, trace))
 }
 
 /// Runs a seed with up to three volumes, each with its own guest: snapshots are cloned, and in every other seed there are two
 /// volumes from the start.
 pub fn run_with_clones(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let mut cluster = with_snapshots(Profile::paced(seed, |seed| snapshots::profile(seed, 3)), trace);
+        let mut cluster = Cluster::new(Profile::paced(seed, |seed| snapshots::profile(seed, 3)), trace);
         if cluster.random.one_in(2) {
             cluster.create_volume("w");
         }
@@ -350,14 +350,11 @@ pub fn run_with_moves(seed: u64, bug: Option<MoveBug>, trace: bool) -> Run {
 /// Runs a seed with coded volumes. Every other one also has snapshots and clones.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let profile = Profile::paced(seed, |seed| {
-            let seed = super::common::profile::upgraded(seed);
-            match seed / 16 % 2 {
-                0 => Profile::draw(seed).coded(),
-                _ => snapshots::profile(seed, 3).coded(),
-            }
+        let profile = Profile::paced(seed, |seed| match seed / 16 % 2 {
+            0 => Profile::draw(seed).coded(),
+            _ => snapshots::profile(seed, 3).coded(),
         });
-        let mut cluster = with_snapshots(profile, trace);
+        let mut cluster = Cluster::new(profile, trace);
         cluster.code_new_volume(world::NAME);
         finish(cluster)
     })
@@ -366,14 +363,8 @@ pub fn run_coded(seed: u64, trace: bool) -> Run {
 /// Runs a seed with snapshots and clones in which all nodes lose their directories.
 pub fn run_rescued(seed: u64, trace: bool) -> Run {
     guarded(move || {
-        let mut cluster = with_snapshots(Profile::paced(seed, rescue::profile), trace);
+        let mut cluster = Cluster::new(Profile::paced(seed, rescue::profile), trace);
         cluster.ledgers = Some(Default::default());
         finish(cluster)
     })
-}
-
-fn with_snapshots(profile: Profile, trace: bool) -> Cluster {
-    let mut cluster = Cluster::new(profile, trace);
-    cluster.commit_now(Command::UseFormat { format: FORMAT });
-    cluster
 }

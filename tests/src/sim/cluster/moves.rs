@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use unibody_state::{Command, FORMAT, MigrationCommand, MoveCause, MoveOrder, Verdict, VmSpec};
+use unibody_state::{Command, MigrationCommand, MoveCause, MoveOrder, Verdict, VmSpec};
 
 use super::Cluster;
 use super::consensus::Purpose;
@@ -63,7 +63,6 @@ impl Cluster {
             volumes: vec![NAME.into()],
             run: true,
         };
-        self.commit_now(Command::UseFormat { format: FORMAT });
         self.commit_now(Command::CreateVm {
             name: VM.into(),
             vm,

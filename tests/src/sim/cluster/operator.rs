@@ -1,7 +1,7 @@
 //! Changes by an operator under load: disks are removed and added, the volume grows or gets another copy, nodes are drained.
 
 use unibody_dataplane::ids::CHUNK;
-use unibody_state::{Command, Disk, FORMAT, planner};
+use unibody_state::{Command, Disk, planner};
 
 use super::Cluster;
 use super::world::NAME;
@@ -56,7 +56,6 @@ impl Cluster {
         if mirror > 3 || self.profile.gone != 0 || mirror == least && !self.can_lose(&[]) {
             return;
         }
-        self.commit_now(Command::UseFormat { format: FORMAT });
         let name = NAME.into();
         let command = Command::SetMirror { name, mirror, chunks };
         // It is refused while a replica is moving.

@@ -4,7 +4,7 @@ use unibody_state::{Command, ShutdownCommand, SnapshotCommand};
 
 use super::{Cluster, Profile, snapshots};
 use crate::sim::common::copies::{Copies, found, have_heard, rescue};
-use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
+use crate::sim::common::profile::{Damage, tries};
 use crate::sim::common::run::{Checked, note};
 
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(super) struct Ledgers {
 
 /// A profile with blackouts, which runs with damage do not allow for. All disks take part in each rescue.
 pub(super) fn profile(seed: u64) -> Profile {
-    let mut profiles = (0..).map(|n| snapshots::profile(seed % UPGRADED + STAMPED + n * (UPGRADED + 7), 3));
+    let mut profiles = tries(seed % 1_000_000).map(|seed| snapshots::profile(seed, 3));
     let profile = profiles
         .find(|profile| profile.base.damage == Damage::None)
         .expect("there is no end of seeds");

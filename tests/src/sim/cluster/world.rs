@@ -83,10 +83,7 @@ impl Cluster {
             oracle_reply: None,
             stats: Stats::default(),
         };
-        if profile.older != 0 {
-            // The control state records positions of disks since this format.
-            cluster.commit_now(Command::UseFormat { format: FORMAT });
-        }
+        cluster.commit_now(Command::UseFormat { format: FORMAT });
         for node in 0..profile.nodes {
             cluster.add_site(node);
         }

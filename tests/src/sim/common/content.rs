@@ -60,6 +60,11 @@ impl Content {
             _ => number << 8 | self as u64,
         }
     }
+
+    /// The number in an id. That of repeated content is below four.
+    pub(crate) fn number(id: u64) -> u64 {
+        id >> 8
+    }
 }
 
 /// The CRC-32C of bytes without the part that depends only on their length. Followed by it, they have the checksum of zeros.

@@ -224,15 +224,13 @@ impl VirtualDisk {
     }
 
     /// Where an I/O writes, if it does.
-    pub(crate) fn area(&self, io: &Io, has_log: bool) -> Option<Area> {
+    pub(crate) fn area(&self, io: &Io) -> Option<Area> {
         let Io::Write { offset, .. } = io else { return None };
-        Some(
-            match self.records.contains(offset) || has_log && self.log.contains(offset) {
-                true => Area::Records,
-                false if *offset < self.records.start => Area::Head,
-                false => Area::Data,
-            },
-        )
+        Some(match self.records.contains(offset) || self.log.contains(offset) {
+            true => Area::Records,
+            false if *offset < self.records.start => Area::Head,
+            false => Area::Data,
+        })
     }
 
     /// Gives the block at a byte offset other bytes with the same checksum.

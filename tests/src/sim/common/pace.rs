@@ -37,7 +37,7 @@ impl Pace {
     /// The paces that every simulator has.
     pub const COMMON: [Pace; 3] = [Pace::Usual, Pace::Hurried, Pace::Starved];
 
-    /// The pace of the `n`th run of a range. It is drawn, because the remainders of `n` already choose formats and faults.
+    /// The pace of the `n`th run of a range. It is drawn, because the remainders of `n` already choose disks and faults.
     pub fn draw(n: u64) -> Pace {
         Random::new(n ^ 0x7061_6365_2121_2121).pick(&[Pace::Usual, Pace::Usual, Pace::Hurried, Pace::Starved])
     }

@@ -10,15 +10,12 @@ use super::disk::{Area, Mishap};
 use super::pace::Pace;
 use super::random::Random;
 
-/// Seeds from this one on use disk format 3.
-pub const UPGRADED: u64 = 1_000_000;
+/// The million seeds from this one on have disks that were formatted lazily over junk.
+pub const JUNK: u64 = 3_000_000;
 
-/// Seeds from this one on also use stamps.
-pub const STAMPED: u64 = 2 * UPGRADED;
-
-/// The seed with at least disk format 3 that corresponds to one.
-pub(crate) fn upgraded(seed: u64) -> u64 {
-    seed.max(seed % UPGRADED + UPGRADED)
+/// The seeds among which a simulator looks for a profile that suits its `n`th run. The second one has junk.
+pub(crate) fn tries(n: u64) -> impl Iterator<Item = u64> {
+    (JUNK - 1_000_000 + n..).step_by(1_000_007)
 }
 
 /// Which integrity faults a run has: damaged blocks, latent errors, lost and misdirected writes.
@@ -315,37 +312,28 @@ impl Profile {
         }
     }
 
-    /// Whether the disks get format 3.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.seed >= UPGRADED
-    }
-
     /// Whether the disks are formatted lazily over junk. Large ones are not: their junk would take too much memory.
     pub(crate) fn has_junk(&self) -> bool {
-        self.seed / UPGRADED == 3 && self.disk_bytes <= 512 << 20
+        (JUNK..JUNK + 1_000_000).contains(&self.seed) && self.disk_bytes <= 512 << 20
     }
 
-    /// Whether owners stamp the disks.
-    pub(crate) fn is_stamped(&self) -> bool {
-        self.seed >= STAMPED
+    /// Whether the run makes what old disks have, as one in five does. Its disks have no log until they are opened after their
+    /// first stamp, and it writes CRC-32C.
+    pub(crate) fn has_old_disks(&self) -> bool {
+        self.seed.is_multiple_of(5)
     }
 
-    /// Whether openings raise the disks to format 3. In one of five upgraded runs only the writes do, in the middle of the run.
-    pub(crate) fn upgrades_at_once(&self) -> bool {
-        self.is_upgraded() && !self.seed.is_multiple_of(5)
-    }
-
-    /// The checksum of the write with this id.
+    /// The checksum of the write with this id. A third of the runs with old disks change to CRC-32U after a quarter of their writes.
     pub(crate) fn crc(&self, id: u64) -> Crc {
-        match self.upgrades_at_once() || self.is_upgraded() && id > self.ops / 4 {
-            true => Crc::U,
-            false => Crc::C,
+        match self.has_old_disks() && (!self.seed.is_multiple_of(3) || Content::number(id) <= self.ops / 4) {
+            true => Crc::C,
+            false => Crc::U,
         }
     }
 
     /// Whether the stores know that the disks need no flush.
     pub(crate) fn is_write_through(&self) -> bool {
-        self.is_upgraded() && !self.volatile
+        !self.volatile
     }
 
     pub(crate) fn versions(&self) -> u64 {
@@ -413,8 +401,8 @@ impl Profile {
         if random.one_in(self.device_full) {
             return Some(("device full", Mishap::Fails(IoError::NoSpace)));
         }
-        let area = strays
-            .filter(|&area| area != Area::Data || !self.content.collides() || self.upgrades_at_once())?;
+        let area =
+            strays.filter(|&area| area != Area::Data || !self.content.collides() || !self.has_old_disks())?;
         if area == Area::Records && random.one_in(self.lost_pages) {
             return Some(("lost write of records", Mishap::Lost));
         }

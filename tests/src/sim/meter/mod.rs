@@ -318,7 +318,6 @@ impl Meter {
     }
 
     fn attach(&mut self) {
-        self.mirror.use_crc(Crc::U);
         for n in 0..=self.others.len() {
             self.mirror
                 .disk_up(DiskUuid(DISK.0 + n as u128), n == 0, &mut self.of_mirror);

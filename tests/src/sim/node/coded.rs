@@ -10,7 +10,7 @@ use unibody_state::{Command, Disk};
 use super::{Profile, World, snapshots};
 use crate::sim::common::coded;
 use crate::sim::common::events::Timeline;
-use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
+use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
 
 /// The profile of a seed, with a code. Every other one also has snapshots and clones.
@@ -37,10 +37,9 @@ pub(super) fn profile(seed: u64) -> Profile {
     }
 }
 
-/// One of the profiles with stamps and snapshots, and with many discards.
+/// One of the profiles with snapshots, and with many discards.
 pub(super) fn profile_of_clone(seed: u64) -> Profile {
-    let n = seed % UPGRADED;
-    let drawn = profile(STAMPED + n / 16 * 32 + 16 + n % 16);
+    let drawn = profile(seed / 16 * 32 + 16 + seed % 16);
     Profile {
         mix: (30, 10, 30),
         snapshots: drawn.snapshots.min(240),

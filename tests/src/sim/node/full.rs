@@ -10,7 +10,7 @@ use unibody_state::{Command, Disk};
 use super::{Profile, World};
 use crate::sim::common::SECTOR;
 use crate::sim::common::events::Timeline;
-use crate::sim::common::profile::{Damage, upgraded};
+use crate::sim::common::profile::Damage;
 use crate::sim::common::run::{Checked, note};
 
 /// The size of the disks that the operator adds. Each has room for the whole volume, since lost rows take slots too.
@@ -23,7 +23,7 @@ pub(super) fn profile(seed: u64) -> Profile {
     let draw = |n| match seed % 4 {
         0 => Profile::draw(n),
         1 => super::snapshots::profile(n),
-        _ => super::coded::profile(upgraded(n)),
+        _ => super::coded::profile(n),
     };
     let small = (seed * 101..)
         .map(draw)

@@ -38,7 +38,6 @@ use crate::checker::Checker;
 use crate::sim::common::disk::{Image, VirtualDisk};
 use crate::sim::common::events::Events;
 use crate::sim::common::load::Load;
-use crate::sim::common::profile::upgraded;
 use crate::sim::common::random::Random;
 use crate::sim::common::run::{Run, Stats, guarded};
 
@@ -197,7 +196,7 @@ pub fn run_with_discards(seed: u64, trace: bool) -> Run {
 /// The same with coded volumes.
 pub fn run_coded_with_discards(seed: u64, trace: bool) -> Run {
     let profile = Profile::paced(seed, |seed| {
-        let mut profiles = (upgraded(seed)..).step_by(17).map(coded::profile);
+        let mut profiles = (seed..).step_by(17).map(coded::profile);
         let profile = profiles.find(|profile| profile.snapshots != 0);
         profile.expect("some profiles should have snapshots")
     });
@@ -210,9 +209,9 @@ fn run_discarding(mut profile: Profile, trace: bool) -> Run {
     guarded(move || run(profile, trace))
 }
 
-/// Runs a seed with coded volumes. Their disks always have the newest format.
+/// Runs a seed with coded volumes.
 pub fn run_coded(seed: u64, trace: bool) -> Run {
-    guarded(move || run(Profile::paced(seed, |seed| coded::profile(upgraded(seed))), trace))
+    guarded(move || run(Profile::paced(seed, coded::profile), trace))
 }
 
 /// The same with many discards in a clone of the first snapshot, which has little data.

@@ -67,7 +67,6 @@ impl World {
             ripen_ms: self.profile.cold_ms,
             away_ms: 30_000,
             old_copy_ms: 30_000,
-            stamps: self.profile.is_stamped(),
             keep_zeros_ms: self.profile.keep_zeros_ms,
             ..Limits::default()
         };
@@ -123,7 +122,7 @@ impl World {
             power: entry.power,
             cache_bytes: self.profile.cache_bytes,
             recorded: entry.position,
-            upgrade: self.profile.upgrades_at_once(),
+            upgrade: !self.profile.has_old_disks(),
             accepted: self.control.disks[&Disk(entry.uuid)].older,
         };
         let opened = Store::open(&mut entry.disk, &options);
@@ -617,7 +616,7 @@ impl World {
             false => data.clone(),
         };
         // The log is damaged only where all metadata is, and not for good.
-        let spares_log = self.profile.is_upgraded() && (range.start > 0 || self.profile.weak > 0);
+        let spares_log = range.start > 0 || self.profile.weak > 0;
         let used: Vec<u64> = entry
             .disk
             .used()

@@ -11,7 +11,7 @@ use unibody_state::{Command, Disk, FoundDisk, Mismatch, Named, RestoredCommand, 
 
 use super::{Profile, World, coded, snapshots};
 use crate::sim::common::copies::{Copies, found, have_heard, rescue};
-use crate::sim::common::profile::{Damage, STAMPED, UPGRADED};
+use crate::sim::common::profile::{Damage, tries};
 use crate::sim::common::run::{Checked, note};
 
 /// The backups, and what the disks were told.
@@ -35,7 +35,7 @@ impl Backups {
 /// damage are passed over, since they do not allow for kills.
 pub(super) fn profile(seed: u64) -> Profile {
     let draw = [snapshots::profile, coded::profile][seed as usize % 2];
-    let mut profiles = (0..).map(|n| draw(seed % UPGRADED / 2 + STAMPED + n * (UPGRADED + 7)));
+    let mut profiles = tries(seed % 1_000_000 / 2).map(draw);
     let profile = profiles
         .find(|profile| profile.damage == Damage::None)
         .expect("there is no end of seeds");

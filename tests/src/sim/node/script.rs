@@ -65,7 +65,7 @@ pub struct Crash {
 
 fn profile(script: &[Step], seed: u64) -> Profile {
     if script.iter().any(|step| matches!(step, Step::Code(_))) {
-        let plain = profile(&[], crate::sim::common::profile::upgraded(seed));
+        let plain = profile(&[], seed);
         return Profile {
             disks: 4,
             code: Some(Scheme::TwoOne),
@@ -382,12 +382,23 @@ pub const SCRIPTS: &[(&str, &[Step])] = &[
     ),
 ];
 
-/// A sweep that only its owner knows of, and that is interrupted twice.
-pub const SWEPT_TWICE: &[Step] = &[
-    write(0, 16),
+/// A sweep whose newer record has too many blocks for a merge in place, and lacks some of the older one.
+pub const MERGED_BY_COPY: &[Step] = &[
+    write(0, 128),
     Step::Join,
     Step::LostCut,
-    write(0, 16),
+    write(0, 64),
+    Step::Join,
+    Step::Snapshot,
+    Step::Pause(1_000),
+];
+
+/// A sweep that only its owner knows of, and that is interrupted twice. Its writes are too large for a merge in place.
+pub const SWEPT_TWICE: &[Step] = &[
+    write(0, 64),
+    Step::Join,
+    Step::LostCut,
+    write(0, 64),
     Step::Join,
     Step::Snapshot,
     Step::KillAgain,

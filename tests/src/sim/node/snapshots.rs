@@ -211,10 +211,7 @@ impl World {
 
     /// Tells the guest's owner of its bases: with `now` at once, or else some time after they have changed.
     pub(super) fn tell_bases(&mut self, now: bool) -> Checked {
-        // Only with stamps does an owner without a guest read its bases.
-        if self.profile.is_stamped() {
-            (1..self.snapshots.bases.len()).try_for_each(|n| self.tell_base(n, now))?;
-        }
+        (1..self.snapshots.bases.len()).try_for_each(|n| self.tell_base(n, now))?;
         let volume = &self.control.volumes[&self.name];
         let numbers = self.control.base_numbers(volume);
         if numbers.is_empty() || !now && (numbers == self.snapshots.told || !self.random.one_in(10)) {

@@ -439,13 +439,7 @@ impl World {
             return None;
         }
         let strays = self.profile.damage == Damage::Within && node == self.victim;
-        let (profile, strays) = (
-            self.profile,
-            self.nodes[node]
-                .disk
-                .area(io, self.profile.is_upgraded())
-                .filter(|_| strays),
-        );
+        let (profile, strays) = (self.profile, self.nodes[node].disk.area(io).filter(|_| strays));
         let (name, mishap) = profile.mishap(io, strays, &mut self.random)?;
         self.count(name);
         Some(mishap)

@@ -268,7 +268,6 @@ impl Rig {
                     Mirror::new(self.state.volumes[&name].to_config(), limits),
                     Vec::new(),
                 );
-                mirror.use_crc(Crc::U);
                 mirror.tick(self.now, &mut out);
                 mirror.attach(&mut out);
                 self.owners.push(Owner {

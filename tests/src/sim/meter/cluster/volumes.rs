@@ -89,8 +89,7 @@ impl Rig {
             compare_ms: 6 * 3_600_000,
             ..Limits::default()
         };
-        let mut mirror = Mirror::new(self.state.volumes[&name].to_config(), limits);
-        mirror.use_crc(Crc::U);
+        let mirror = Mirror::new(self.state.volumes[&name].to_config(), limits);
         self.volumes.push(Volume {
             name,
             reactor,
