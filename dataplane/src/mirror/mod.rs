@@ -8,31 +8,16 @@
 //! * Before the first I/O to a region its in-sync replicas are equal.
 //! * A replica is promoted only when it is equal, flushed, and has had every write since.
 //!
-//! [`Mirror`] consists of parts, each in a file of its own that knows nothing of `Mirror`:
-//! * `types`, `limits`: the interface. `slab`, `set`: tables and sets of chunks.
-//! * `piece`: operations and their pieces. `conflicts`: block locks. `write_order`: writes in flight. `edge_memory`:
-//!   memory for the edge blocks of unaligned writes.
-//! * `disk`: disks. `requests`: requests to them. `flushes`: durability and flush waiters. `versions`: versions of
-//!   writes.
-//! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with pending work. `tally`: counts for the
-//!   status.
-//! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
-//!   an extent in a resync. `timeouts`: the timeout of operations. `sweep_queue`: regions to sweep.
-//!   `walk`: the progress of a pass. `deadline`: the least pace of background work.
-//!
-//! All other files only add methods to `Mirror`, and no file imports them:
-//! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
-//!   requests. `direct`: reads that need no operation. `prefetch_hint`: memory to prefetch.
-//! * Disks: `disks`, `send`, `flush`, `replicas`, `stamps`.
-//! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
-//!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `spread`, `summary`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
-//! * Snapshots: `cut` takes one, `sweep` and `merge` free what deleted ones held, `room` makes writes wait for that, `discard`
-//!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
+//! `parts` has the tables and queues of which [`Mirror`] consists. They know nothing of it. The other folders add methods to
+//! `Mirror`, and import nothing from each other:
+//! * `io`: the path of an operation.
+//! * `disks`: seals, requests, flushes and stamps.
+//! * `chunks`: the attach, which replicas are trusted, and the control state.
+//! * `resync`: makes the replicas of a region equal.
+//! * `snapshots`: cuts, sweeps and the bases of a clone.
 //! * `coding`: the stripes beneath a coded volume.
-//! * `catch_up`: background work that is due.
-//! * `damage`: blocks without a valid copy.
-//! * `status`; `waiting`: what operations wait for; `rest`: when no tick is needed.
+//!
+//! `status` reports the state, and `rest` tells when no tick is needed.
 //!
 //! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
 //! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
@@ -42,112 +27,52 @@
 //! Deliberately absent: clocks, threads, randomness, hashing with a random order, network, knowledge of local
 //! and remote.
 
-mod agenda;
-mod answers;
-mod attach;
-mod attend;
-#[cfg(debug_assertions)]
-mod audit;
-mod base_holes;
-mod bases;
-mod bytes;
-mod catch_up;
-mod chunk;
-mod chunk_table;
+mod chunks;
 mod coding;
-mod compare;
-mod conflicts;
-mod copy;
-mod create;
-mod cut;
-mod damage;
-pub(crate) mod deadline;
-mod direct;
-mod discard;
-mod disk;
 mod disks;
-mod edge_memory;
-mod edges;
-mod finish;
-mod flush;
-mod flushes;
-mod follow;
-mod hash;
-mod late;
-mod limits;
-mod load;
-mod locks;
-mod merge;
-mod missing;
-mod piece;
-mod plan;
-mod prefetch_hint;
-mod propose;
-mod read;
-mod regions;
-mod renew;
-mod repair;
-mod replicas;
-mod requests;
+mod io;
+mod parts;
 mod rest;
-mod room;
-mod salvage;
-mod schedule;
-mod scrub;
-mod send;
-mod set;
-mod slab;
-mod spread;
-mod stamps;
+mod resync;
+mod snapshots;
 mod status;
-mod submit;
-mod summary;
-mod sweep;
-mod sweep_queue;
-mod sync;
-mod sync_queue;
-mod tally;
-mod task;
 #[cfg(test)]
 mod tests;
-mod timeouts;
-mod torn;
-mod trust;
-mod types;
-mod verify;
-mod versions;
-mod waiting;
-mod walk;
-mod write;
-mod write_order;
-mod young_zeros;
 
 use std::collections::BTreeMap;
 
-use agenda::Agenda;
-use chunk_table::Chunks;
-use conflicts::Conflicts;
-use deadline::Deadline;
-use disk::Disks;
-use edge_memory::EdgeMemory;
-use flushes::Flushes;
-pub use limits::{Limits, SHORT_OF_SPACE, WINDOW};
-use piece::{Op, Ops, Piece};
-use requests::{Pending, Requests};
-use schedule::{Compares, Scrub};
-use slab::Slab;
-use sweep_queue::SweepQueue;
-use sync_queue::SyncQueue;
-use tally::{Counts, Tally};
-use task::{Task, Unreadable};
-use timeouts::Timeouts;
-pub use types::{
+use parts::agenda::Agenda;
+use parts::chunk_table::Chunks;
+use parts::conflicts::Conflicts;
+#[cfg(test)]
+pub(crate) use parts::deadline;
+use parts::deadline::Deadline;
+use parts::disk::Disks;
+use parts::edge_memory::EdgeMemory;
+use parts::flushes::Flushes;
+pub use parts::limits::{Limits, SHORT_OF_SPACE, WINDOW};
+use parts::piece::{Op, Ops, Piece};
+use parts::requests::{Pending, Purpose, Requests};
+use parts::schedule::{Compares, Scrub};
+use parts::slab::Slab;
+use parts::sweep_queue::SweepQueue;
+use parts::sync_queue::SyncQueue;
+use parts::tally::{Counts, Tally};
+use parts::task::{Task, Unreadable};
+use parts::timeouts::Timeouts;
+pub use parts::types::{
     Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
     DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
     TASKS_USUAL, Verification, VolumeDisk, Wait,
 };
-use versions::Versions;
-use write_order::WriteOrder;
+use parts::versions::Versions;
+use parts::write_order::WriteOrder;
+use resync::hash::Hashing;
+use resync::torn::Interrupted;
+use resync::verify::Verifying;
+use snapshots::base_holes::BaseHoles;
+use snapshots::cut::Cuts;
+use snapshots::young_zeros::YoungZeros;
 
 use crate::config::{Base, Outcome, Proposal, VolumeConfig};
 use crate::ids::{ChunkKey, DiskUuid, Version};
@@ -191,7 +116,7 @@ pub struct Mirror {
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(u32, u8), Unreadable>,
     /// The interrupted writes of unsettled regions.
-    interrupted: Vec<torn::Interrupted>,
+    interrupted: Vec<Interrupted>,
     compares: Compares,
     scrub: Scrub,
     deadlines: [Deadline; Chore::ALL.len()],
@@ -200,18 +125,18 @@ pub struct Mirror {
     granted_at: u64,
     /// The chore that had the last turn at them.
     due_turn: usize,
-    hashing: Option<hash::Hashing>,
-    verifying: verify::Verifying,
+    hashing: Option<Hashing>,
+    verifying: Verifying,
     // Snapshots.
-    cuts: cut::Cuts,
+    cuts: Cuts,
     /// The epoch of new writes, and the records that reads see. Both follow from the history and the cuts.
     epoch: Version,
     view: View,
     /// The bases of a clone, nearest first; empty until the driver supplies them.
     bases: Vec<Base>,
-    base_holes: base_holes::BaseHoles,
+    base_holes: BaseHoles,
     sweeps: SweepQueue,
-    young_zeros: young_zeros::YoungZeros,
+    young_zeros: YoungZeros,
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
     crowded: Vec<(u32, u8)>,
     crowded_until: u64,
@@ -286,14 +211,14 @@ impl Mirror {
             granted_at: 0,
             due_turn: 0,
             hashing: None,
-            verifying: verify::Verifying::default(),
-            cuts: cut::Cuts::default(),
+            verifying: Verifying::default(),
+            cuts: Cuts::default(),
             epoch: Version::ZERO,
             view: View::All,
             bases: Vec::new(),
-            base_holes: base_holes::BaseHoles::default(),
+            base_holes: BaseHoles::default(),
             sweeps: SweepQueue::default(),
-            young_zeros: young_zeros::YoungZeros::default(),
+            young_zeros: YoungZeros::default(),
             crowded: Vec::new(),
             crowded_until: 0,
             throttled_until: 0,
@@ -547,8 +472,7 @@ impl Mirror {
             }
         }
         let is_awaited = |pending: &Pending| {
-            self.disks[usize::from(pending.disk)].sealed
-                && !matches!(pending.purpose, requests::Purpose::Probe { .. })
+            self.disks[usize::from(pending.disk)].sealed && !matches!(pending.purpose, Purpose::Probe { .. })
         };
         let awaited = self.requests.iter().any(is_awaited);
         if !awaited && !self.tell_stable(out) {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: any work deferred to a later tick either prevents skipping ticks or limits how long they are skipped.
 
-use super::task::Task;
+use super::parts::task::Task;
 use super::{Mirror, Phase};
 
 impl Mirror {

@@ -19,7 +19,7 @@ mod summary;
 
 use scene::Scene;
 
-use super::disk::FAR;
+use super::parts::disk::FAR;
 use super::*;
 use crate::config::SlotState;
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, Generation};
@@ -329,7 +329,9 @@ fn a_rotten_replica_serves_if_it_is_the_last_one() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.undecided = true;
-    scene.mirror.lose_slots(0, 1, super::chunk::ReplicaFault::Rotten);
+    scene
+        .mirror
+        .lose_slots(0, 1, super::parts::chunk::ReplicaFault::Rotten);
     scene.disk_goes(2);
     scene.config.chunks.edit(0)[1].state = SlotState::Stale;
     scene.config.config += 1;

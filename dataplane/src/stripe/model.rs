@@ -1,6 +1,6 @@
 //! Searches all states of one stripe in 2+1 that a few acts of a user reach, with any number of visits and crashes between them.
 //!
-//! The plans are the real ones. They are carried out as in `mirror/coding/visit.rs`, after a sweep as in `mirror/sweep.rs`. An extent
+//! The plans are the real ones. They are carried out as in `mirror/coding/visit.rs`, after a sweep as in `mirror/snapshots/sweep.rs`. An extent
 //! has two halves, the replicas are equal, and no block is damaged.
 
 use std::collections::HashMap;

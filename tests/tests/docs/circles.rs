@@ -153,62 +153,47 @@ fn unit_tests_have_no_other_names_than_tests() {
     assert!(is_misnamed(&"x/src/a_tests/b.rs".into()) && is_misnamed(&"x/src/tests_a.rs".into()));
 }
 
-/// The files in `names` from which a file of the same module imports. `mod` stands for the module itself.
-fn imports<'a>(text: &'a str, names: &BTreeSet<&str>) -> BTreeSet<&'a str> {
-    let before = std::iter::once("").chain(text.lines());
-    let lines = before
-        .zip(text.lines())
-        .filter(|(before, _)| *before != "#[cfg(doc)]");
-    let used = |(_, line): (&str, &'a str)| {
-        let path = line.strip_prefix("pub ").unwrap_or(line).strip_prefix("use ")?;
-        let own = path.strip_prefix("super::");
-        let first = own.unwrap_or(path).split([':', ' ', ';', '{']).next()?;
-        match names.contains(first) {
-            true => Some(first),
-            false => own.map(|_| "mod"),
-        }
+/// The names in the mirror's folder that a file may not use, if it names any. A part uses only other parts. The other folders
+/// use the parts and what `mod.rs` declares, and so reach each other only through the methods of `Mirror`.
+fn forbidden_in_mirror<'a>(path: &'a str, text: &'a str) -> BTreeSet<&'a str> {
+    const FOLDERS: [&str; 6] = ["chunks", "coding", "disks", "io", "resync", "snapshots"];
+    let Some(module) = module(path) else {
+        return BTreeSet::new();
     };
-    lines.filter_map(used).collect()
+    let ["dataplane", "mirror", folder, ..] = module[..] else {
+        return BTreeSet::new();
+    };
+    let forbidden = |used: Module<'a>| match used[..] {
+        ["dataplane", "mirror", name, ..]
+            if name != folder && (folder == "parts" || FOLDERS.contains(&name)) =>
+        {
+            Some(name)
+        }
+        _ => None,
+    };
+    named(&module, text).into_iter().filter_map(forbidden).collect()
 }
 
-/// The files that import each other in a circle, or that import such files.
-fn circular_files(texts: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>> {
-    let names = texts.keys().map(String::as_str).collect();
-    let files = texts.iter();
-    let mut remaining: BTreeMap<_, _> = files
-        .map(|(name, text)| (name.as_str(), imports(text, &names)))
-        .collect();
-    loop {
-        let before = remaining.len();
-        let names: Vec<_> = remaining.keys().copied().collect();
-        for name in names {
-            if remaining[name].iter().all(|used| !remaining.contains_key(used)) {
-                remaining.remove(name);
-            }
-        }
-        if remaining.len() == before {
-            return remaining;
-        }
-    }
-}
-
-/// The mirror is stricter: its files do not use their parent's `mod.rs` either.
 #[test]
-fn no_files_of_the_mirror_import_each_other() {
-    let own = |path: String| {
-        let name = path.strip_prefix("dataplane/src/mirror/")?.strip_suffix(".rs")?;
-        (name != "tests" && !name.contains('/')).then(|| (name.to_owned(), read(&path)))
-    };
-    let texts: BTreeMap<_, _> = files().into_iter().filter_map(own).collect();
-    assert!(texts.len() > 40, "found only {} files", texts.len());
-    assert_eq!(circular_files(&texts), BTreeMap::new());
+fn the_folders_of_the_mirror_use_only_its_parts() {
+    let sources = Vec::from_iter(
+        files()
+            .into_iter()
+            .filter(|path| path.starts_with("dataplane/src/mirror/")),
+    );
+    assert!(sources.len() > 80, "found only {} files", sources.len());
+    for path in sources {
+        assert_eq!(
+            forbidden_in_mirror(&path, &read(&path)),
+            BTreeSet::new(),
+            "{path}"
+        );
+    }
 
-    let text = |name: &str, text: &str| (name.to_owned(), text.to_owned());
-    let circle = [
-        text("mod", "use a::A;"),
-        text("a", "use super::b::{B, C};"),
-        text("b", "use super::Mirror;"),
-        text("c", "use crate::ids;"),
-    ];
-    assert_eq!(circular_files(&circle.into()).len(), 3);
+    let text = "use super::set::Set;
+use crate::mirror::{Mirror, io::read, parts::slab};";
+    let forbidden = |path| Vec::from_iter(forbidden_in_mirror(path, text));
+    assert_eq!(forbidden("dataplane/src/mirror/parts/a.rs"), ["Mirror", "io"]);
+    assert_eq!(forbidden("dataplane/src/mirror/disks/a.rs"), ["io"]);
+    assert!(forbidden("dataplane/src/mirror/io/a.rs").is_empty());
 }

@@ -1,4 +1,4 @@
-//! A model of the summary (`dataplane/src/mirror/summary.rs`): one region on a source and on a rebuilding replica.
+//! A model of the summary (`dataplane/src/mirror/resync/summary.rs`): one region on a source and on a rebuilding replica.
 //!
 //! From each way in which the two can differ, it plays every order of the question, the two answers, the judgement, a guest's write
 //! and a repair. A region that the judgement skips must end with equal bytes. The region has one extent of two blocks in each of

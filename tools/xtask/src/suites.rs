@@ -565,7 +565,7 @@ mod tests {
             ("tools/jobs/src/backup/store.rs", " slow-nodes"),
             ("tools/tests/guest/mod.rs", " linux"),
             (
-                "dataplane/src/mirror/sync.rs",
+                "dataplane/src/mirror/resync/sync.rs",
                 " seeds-node seeds-cluster slow-nodes linux",
             ),
         ] {

@@ -10,7 +10,7 @@ use super::reads::{DISPUTED, HEDGE_MS, WAITS};
 use crate::code::Group;
 use crate::config::Base;
 use crate::ids::{BLOCK, EXTENTS_PER_CHUNK, block_mask};
-use crate::mirror::piece::Piece;
+use crate::mirror::parts::piece::Piece;
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 

@@ -7,7 +7,7 @@ use super::group::Cause;
 use super::sheet::Sheet;
 use crate::code::{ColumnMask, Group};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
-use crate::mirror::task::Errand;
+use crate::mirror::parts::task::Errand;
 use crate::replica::ChunkRef;
 use crate::stripe::{self, Plan, Record};
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use crate::code::{BAND, Scheme};
 use crate::config::Change;
 use crate::mirror::Mirror;
-use crate::mirror::limits::FULL;
-use crate::mirror::task::Errand;
+use crate::mirror::parts::limits::FULL;
+use crate::mirror::parts::task::Errand;
 use crate::stripe::Urge;
 
 /// Most bands that are looked at in a tick. Those without stripes leave together.

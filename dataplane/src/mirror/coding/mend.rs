@@ -9,7 +9,7 @@ use super::job::{Job, Member, Stage};
 use crate::checksum::Crc;
 use crate::code::{ColumnMask, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version};
-use crate::mirror::requests::JobStep;
+use crate::mirror::parts::requests::JobStep;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request};

@@ -33,8 +33,8 @@ mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::deadline::Remaining;
-use super::types::CodingStatus;
+use super::parts::deadline::Remaining;
+use super::parts::types::CodingStatus;
 use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 use crate::config::Code;
 use crate::ids::REGIONS_PER_CHUNK;
@@ -266,8 +266,10 @@ impl Mirror {
         }
         let visits = self.visits();
         status.regions_waiting = heat.pending() + (visits + self.coding.leaving.len()) as u64;
-        (status.is_working, status.is_full) =
-            (heat.queued() > 0 || visits > 0, heat.fill >= super::limits::FULL);
+        (status.is_working, status.is_full) = (
+            heat.queued() > 0 || visits > 0,
+            heat.fill >= super::parts::limits::FULL,
+        );
         status.is_surveyed = heat.unmapped.is_empty() && !groups.is_busy();
 
         let has_column = |uuid| {

@@ -3,8 +3,8 @@
 use super::group::Progress;
 use crate::code::Group;
 use crate::config::SlotState;
-use crate::mirror::requests::Purpose;
-use crate::mirror::task::{Errand, PAUSE_MS, Work};
+use crate::mirror::parts::requests::Purpose;
+use crate::mirror::parts::task::{Errand, PAUSE_MS, Work};
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};

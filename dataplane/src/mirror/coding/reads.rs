@@ -9,8 +9,8 @@ use crate::code::{ColumnMask, Group, members};
 use crate::columns::Columns;
 use crate::ids::{BLOCK, DiskUuid, Version, block_mask};
 use crate::memory::Payload;
-use crate::mirror::piece::Stage;
-use crate::mirror::requests::{Pending, Purpose};
+use crate::mirror::parts::piece::Stage;
+use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError};
 use crate::replica::{Reply, Request, Span, View};
 

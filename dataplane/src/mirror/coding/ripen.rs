@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::ids::Version;
-use crate::mirror::requests::{Pending, Purpose};
+use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::Request;
 

@@ -3,9 +3,9 @@
 use super::job::{Stage, Visit};
 use crate::code::Group;
 use crate::memory::Payload;
-use crate::mirror::chunk::slots;
-use crate::mirror::requests::JobStep;
-use crate::mirror::task::{Errand, Ripe};
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::requests::JobStep;
+use crate::mirror::parts::task::{Errand, Ripe};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request};

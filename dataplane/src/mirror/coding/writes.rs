@@ -6,10 +6,10 @@
 use super::trim::{ROOM_MS, STALL_MS, Trim};
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
-use crate::mirror::disk::Room;
-use crate::mirror::limits::{EXHAUSTED, FULL};
-use crate::mirror::piece::PieceKind;
-use crate::mirror::requests::Purpose;
+use crate::mirror::parts::disk::Room;
+use crate::mirror::parts::limits::{EXHAUSTED, FULL};
+use crate::mirror::parts::piece::PieceKind;
+use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpKind};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};

@@ -371,7 +371,7 @@ fn unique_blocks_are_copied_from_a_rotten_replica_before_it_is_dropped() {
         copy.valid = 3;
     }
     scene.bad = [2, 1, 0];
-    scene.chunk(0).slots[1].last_repair = super::super::chunk::LastRepair {
+    scene.chunk(0).slots[1].last_repair = crate::mirror::parts::chunk::LastRepair {
         times: 2,
         at: 2_000,
         ..Default::default()
@@ -396,7 +396,7 @@ fn rotten_replicas_that_need_each_other_stay() {
         }
         scene.bad = [1, 2, 0];
         for (slot, block) in scene.chunk(0).slots.iter_mut().zip([0, 1]) {
-            slot.last_repair = super::super::chunk::LastRepair {
+            slot.last_repair = crate::mirror::parts::chunk::LastRepair {
                 block,
                 times: 2,
                 at: 2_000,

@@ -111,6 +111,6 @@ fn a_repair_that_the_last_replica_has_no_room_for_is_retried() {
 
 #[test]
 fn discards_stop_short_of_each_fill_that_refuses_or_deletes_something() {
-    let spare = |used: u64| used + crate::mirror::disk::Room::spare_for_discards(1_000 - used, 1_000);
+    let spare = |used: u64| used + crate::mirror::parts::disk::Room::spare_for_discards(1_000 - used, 1_000);
     assert_eq!([0, 845, 850, 890].map(spare), [840, 845, 880, 890]);
 }

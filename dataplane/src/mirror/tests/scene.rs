@@ -429,7 +429,7 @@ impl Scene {
         scene
     }
 
-    pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::chunk::Chunk {
+    pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::parts::chunk::Chunk {
         self.mirror.load(c);
         &mut self.mirror.chunks[c as usize]
     }

@@ -1,0 +1,98 @@
+//! Finds a disk that went back in time together with every record of its position, as the directory of an only node can.
+//!
+//! A region loses its dirty mark only when its writes are durable on all in-sync replicas. So if one replica has a record in such a
+//! region that is newer than all records of another, one of the two disks is an older copy: the other has never got the record, or
+//! has removed it since. Its records in other chunks tell which. Only local disks tell their ages.
+
+use crate::config::SlotState;
+use crate::ids::Version;
+use crate::mirror::Mirror;
+use crate::mirror::parts::chunk::{ReplicaFault, slots, slots_where};
+use crate::replica::Age;
+
+impl Mirror {
+    /// Has the replicas on older disks dropped, or at least compared before they are read. Returns whether there were any.
+    pub(super) fn drop_older_disks(&mut self) -> bool {
+        let (is_older, unsure) = self.compare_ages();
+        for &c in &unsure {
+            self.load(c);
+            self.add_unsettled(c, u64::MAX);
+        }
+        for d in (0..self.disks.len()).filter(|&d| is_older[d]) {
+            for c in Vec::from_iter(self.disks[d].replicas.iter()) {
+                self.drop_older_replicas(c, &is_older);
+            }
+        }
+        !unsure.is_empty() || is_older.contains(&true)
+    }
+
+    /// For each disk whether it is older, and the chunks with a replica that may be.
+    fn compare_ages(&mut self) -> (Vec<bool>, Vec<u32>) {
+        let mut ages = Vec::from_iter(
+            self.disks
+                .iter_mut()
+                .map(|disk| std::mem::take(&mut disk.found.ages)),
+        );
+        let (mut is_older, mut unsure) = (vec![false; ages.len()], Vec::new());
+        if ages.iter().filter(|ages| !ages.is_empty()).count() < 2 {
+            return (is_older, unsure);
+        }
+        for (ages, disk) in ages.iter_mut().zip(self.disks.iter()) {
+            ages.retain(|Age { chunk, .. }| {
+                let mut list = self
+                    .config
+                    .chunks
+                    .get(chunk.key.chunk as usize)
+                    .into_iter()
+                    .flatten();
+                let wanted = (disk.uuid, chunk.incarnation, SlotState::InSync, false);
+                disk.sealed
+                    && chunk.key.layer == self.config.head
+                    && list.any(|slot| (slot.disk, slot.incarnation, slot.state, slot.lost) == wanted)
+            });
+        }
+        let mut settled = vec![((Version::ZERO, 0), 0); self.config.chunks.len()];
+        for (d, ages) in ages.iter().enumerate() {
+            for age in ages {
+                let best = &mut settled[age.chunk.key.chunk as usize];
+                *best = (age.settled, d).max(*best);
+            }
+        }
+        for (d, ages) in ages.iter().enumerate() {
+            let newest = ages.iter().map(|age| age.newest).max().unwrap_or_default();
+            for age in ages {
+                let ((version, region), holder) = settled[age.chunk.key.chunk as usize];
+                if age.newest < version && age.doubtful >> region & 1 == 0 {
+                    is_older[if newest > version { holder } else { d }] = true;
+                } else if age.newest < version {
+                    // A crash may have interrupted the removal of that record.
+                    unsure.push(age.chunk.key.chunk);
+                }
+            }
+        }
+        (is_older, unsure)
+    }
+
+    /// A comparison would bring back the records that were removed since, so an older replica is dropped if another has all writes.
+    fn drop_older_replicas(&mut self, c: u32, is_older: &[bool]) {
+        self.load(c);
+        let chunk = &self.chunks[c as usize];
+        let older = slots_where(chunk.in_sync, |i| {
+            is_older[usize::from(chunk.slots[usize::from(i)].disk)]
+        });
+        let keeps = |i: u8| {
+            let disk = self.disks[usize::from(chunk.slots[usize::from(i)].disk)].uuid;
+            let mut list = self.config.chunks[c as usize].iter();
+            list.any(|slot| slot.disk == disk && self.keeps(slot))
+        };
+        let has_all = |i: u8| {
+            let slot = &chunk.slots[usize::from(i)];
+            slot.present && !slot.suspect && (keeps(i) || !slots(older).any(keeps))
+        };
+        if older != 0 && slots(chunk.in_sync & !older).any(has_all) {
+            self.lose_slots(c, older, ReplicaFault::Data);
+        } else if older != 0 {
+            self.add_unsettled(c, u64::MAX);
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! Processes the chunks on the work lists (`agenda`).
+
+use crate::config::{SLOTS_MAX, SlotState};
+use crate::mirror::parts::agenda::CREATING_MAX;
+use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault, slots};
+use crate::mirror::parts::piece::Stage;
+use crate::mirror::parts::set::ChunkSet;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+
+/// Most chunks that a timer makes due in one tick. The rest follow in later ticks.
+const TIMELY_MAX: usize = 4096;
+
+impl Mirror {
+    /// Marks a changed chunk as due. Unprepared chunks are skipped, because their preparation covers all changes.
+    #[inline]
+    pub(in crate::mirror) fn touch(&mut self, c: u32) {
+        if self.agenda.unprepared.contains(c) {
+            return;
+        }
+        if self.phase != Phase::Serving || !planted::on(Bug::ChunkForgotten) {
+            self.agenda.due.insert(c);
+        }
+    }
+
+    /// Makes all chunks of a list due.
+    pub(in crate::mirror) fn touch_all(&mut self, chunks: &ChunkSet) {
+        chunks.iter().for_each(|c| self.touch(c));
+    }
+
+    pub(in crate::mirror) fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Attaching | Phase::Serving | Phase::Draining)
+    }
+
+    /// Processes all due chunks, and those whose replicas can be created now.
+    #[inline]
+    pub(in crate::mirror) fn attend(&mut self, out: &mut Vec<Effect>) {
+        if self.has_due() {
+            self.attend_due(out);
+        }
+    }
+
+    #[cold]
+    fn attend_due(&mut self, out: &mut Vec<Effect>) {
+        while self.is_active()
+            && let Some(c) = self.next_due()
+        {
+            self.load(c);
+            self.advance(c, out);
+            if self.is_active() && !self.agenda.due.contains(c) {
+                self.note(c, out);
+            }
+            if self.is_active() && !self.agenda.due.contains(c) {
+                self.unload(c);
+            }
+        }
+    }
+
+    /// Whether a chunk can be processed now.
+    #[inline]
+    pub(in crate::mirror) fn has_due(&self) -> bool {
+        !self.agenda.due.is_empty() || self.agenda.creating < CREATING_MAX && !self.agenda.to_make.is_empty()
+    }
+
+    fn next_due(&mut self) -> Option<u32> {
+        let next = self.agenda.due.pop();
+        next.or_else(|| (self.agenda.creating < CREATING_MAX).then(|| self.agenda.to_make.pop())?)
+    }
+
+    /// Enters the chunk in the work lists that match its state.
+    fn note(&mut self, c: u32, out: &mut Vec<Effect>) {
+        self.recount(c);
+        for i in 0..SLOTS_MAX {
+            if self.chunks[c as usize].slots[i].used {
+                self.see_to_flush(c, i, out);
+                let change = self.change_for(c, i);
+                self.set_change(c, i, change);
+            }
+        }
+        let chunk = &self.chunks[c as usize];
+        for slot in chunk.slots.iter().filter(|slot| slot.used) {
+            if slot.state == SlotState::Stale && slot.not_before > self.now {
+                self.agenda.later.insert((slot.not_before, c));
+            }
+        }
+        if chunk.pause_until > self.now {
+            self.agenda.later.insert((chunk.pause_until, c));
+        }
+        if self.is_put_off(c) {
+            self.agenda.put_off.insert(c);
+        }
+        if self.has_work(c) {
+            self.queue_work(c);
+        }
+        if self.may_compare(c) {
+            self.compares.chunks.insert(c);
+        }
+        if !self.unreadable.is_empty() && self.chunks[c as usize].regions() == 0 {
+            self.unreadable.retain(|&(chunk, _), _| chunk != c);
+        }
+    }
+
+    /// Records which proposal the replica in the slot needs.
+    pub(super) fn set_change(&mut self, c: u32, i: usize, change: Option<ChangeKind>) {
+        let slot = &mut self.chunks[c as usize].slots[i];
+        let (disk, old) = (slot.disk, std::mem::replace(&mut slot.change, change));
+        if old == change {
+            return;
+        }
+        if let Some(old) = old
+            && let Some(list) = self.agenda.changes.get_mut(&(old, disk))
+        {
+            list.remove(c);
+            if list.is_empty() {
+                self.agenda.changes.remove(&(old, disk));
+            }
+        }
+        if let Some(change) = change {
+            self.agenda.changes.entry((change, disk)).or_default().insert(c);
+        }
+    }
+
+    /// Whether a request or proposal for the chunk was refused and should be retried.
+    pub(super) fn is_put_off(&self, c: u32) -> bool {
+        let chunk = &self.chunks[c as usize];
+        let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
+        let mut slots = chunk.slots.iter().filter(|slot| slot.used);
+        chunk.starved != 0
+            || slots.clone().any(|slot| slot.refused)
+            || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(c)
+    }
+
+    /// Retries the chunks in `put_off`.
+    pub(in crate::mirror) fn retry(&mut self) {
+        for _ in 0..TIMELY_MAX {
+            let Some(c) = self.agenda.put_off.next() else {
+                break;
+            };
+            self.agenda.put_off.remove(c);
+            self.agenda.put_off.go_to(c + 1);
+            self.load(c);
+            self.chunks[c as usize].starved &= self.resting_regions(c);
+            let none = self.chunks[c as usize].readable() == 0;
+            // The chunk was never written and no disk had room for it. A disk may have room by now.
+            let anew = none && self.is_fresh(c);
+            for slot in &mut self.chunks[c as usize].slots {
+                slot.refused = false;
+                if anew && slot.lost != ReplicaFault::No {
+                    slot.lost = ReplicaFault::Disk;
+                }
+            }
+            self.touch(c);
+        }
+        (self.agenda.changed, self.agenda.changed_in_use) = (true, true);
+    }
+
+    /// Marks the chunks whose deadline has passed as due.
+    pub(in crate::mirror) fn watch_chunks(&mut self) {
+        for _ in 0..TIMELY_MAX {
+            match self.agenda.later.first() {
+                Some(&(at, c)) if at <= self.now => {
+                    self.agenda.later.pop_first();
+                    self.touch(c);
+                }
+                _ => break,
+            }
+        }
+        if self.phase == Phase::Attaching {
+            self.await_seals();
+            if self.has_waited_for_replicas() {
+                self.decide_now();
+                self.agenda.changed = true;
+            }
+        }
+    }
+
+    /// Ends the attach's wait for missing replicas that are not indispensable.
+    pub(in crate::mirror) fn decide_now(&mut self) {
+        let undecided = std::mem::take(&mut self.agenda.undecided);
+        self.touch_all(&undecided);
+    }
+
+    /// Derives the chunk's masks and counts from its slots after a change, and makes the chunk due.
+    pub(in crate::mirror) fn refresh(&mut self, c: u32) {
+        let chunk = &mut self.chunks[c as usize];
+        chunk.derive(|d| self.disks[usize::from(d)].sealed);
+        let readable = chunk.readable();
+        let counts = chunk.in_sync | chunk.pending | chunk.active;
+        for (i, slot) in chunk.slots.iter_mut().enumerate() {
+            if !slot.used && !slot.counted {
+                continue;
+            }
+            let bit = 1u8 << i;
+            let disk = &mut self.disks[usize::from(slot.disk)];
+            let counted = counts & bit != 0;
+            let faulty = counted && slot.lost != ReplicaFault::No;
+            let alone = chunk.in_sync & bit != 0 && readable & !bit == 0;
+            disk.counted = disk.counted + u32::from(counted) - u32::from(slot.counted);
+            disk.faulty = disk.faulty + u32::from(faulty) - u32::from(slot.faulty);
+            disk.alone = disk.alone + u32::from(alone) - u32::from(slot.alone);
+            if slot.faulty && !faulty && disk.faulty == 0 {
+                disk.lost_unflushed = false;
+            }
+            slot.lost_unflushed &= faulty;
+            (slot.counted, slot.faulty, slot.alone) = (counted, faulty, alone);
+        }
+        // Pieces and tasks may wait for this change.
+        self.agenda.changed = true;
+        self.agenda.changed_in_use |= chunk.pieces > 0;
+        self.recount(c);
+        self.touch(c);
+    }
+
+    /// Trusts, prepares and creates the chunk's replicas as far as currently possible.
+    pub(in crate::mirror) fn advance(&mut self, c: u32, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c as usize];
+        if chunk.in_sync & chunk.lost != 0 {
+            self.accept(c, out);
+        }
+        let chunk = &self.chunks[c as usize];
+        if !chunk.ready && chunk.in_sync != 0 && chunk.in_sync & chunk.lost == 0 {
+            self.prepare(c, out);
+        }
+        // A rebuild starts once the disk is sealed. The create request leaves an existing replica unchanged.
+        for i in 0..SLOTS_MAX {
+            let slot = &self.chunks[c as usize].slots[i];
+            let begin = slot.used
+                && slot.state == SlotState::Rebuilding
+                && !slot.active
+                && !slot.pending
+                && slot.lost == ReplicaFault::No
+                && !slot.creating
+                && !self.lacks_old_copy(c, i)
+                && self.disks[usize::from(slot.disk)].sealed;
+            if begin && self.may_change(c, i) {
+                self.agenda.blocked.insert(c);
+            } else if begin {
+                self.create(c, i, out);
+            }
+        }
+    }
+
+    /// Checks all pieces and tasks again after chunks changed.
+    #[cold]
+    pub(in crate::mirror) fn recheck_all(&mut self, out: &mut Vec<Effect>) {
+        if !self.is_active() {
+            return;
+        }
+        if self.phase == Phase::Attaching {
+            self.try_to_serve(out);
+        }
+        let in_use = std::mem::take(&mut self.agenda.changed_in_use);
+        for p in 0..if in_use { self.pieces.len() } else { 0 } {
+            if self.pieces.is_used(p) {
+                if self.pieces[p].stage == Stage::Flushing {
+                    let disk = self.pieces[p].flush_disk;
+                    let chunk = &self.chunks[self.pieces[p].chunk as usize];
+                    let there =
+                        slots(chunk.readable()).any(|slot| chunk.slots[usize::from(slot)].disk == disk);
+                    // The replica was lost or replaced, so its flush no longer matters.
+                    if !there {
+                        self.flushes.remove_piece(p);
+                        self.unwritten(p);
+                    }
+                }
+                self.recheck_piece(p, out);
+            }
+        }
+        self.end_failed_tasks();
+        self.end_failed_jobs(out);
+        self.flush_progress(out);
+    }
+}

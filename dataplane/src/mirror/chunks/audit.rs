@@ -1,0 +1,101 @@
+//! Checks after an event that no chunk with pending work is missing from the work lists. Debug assertions only.
+
+use crate::mirror::Mirror;
+use crate::mirror::parts::agenda::Agenda;
+use crate::mirror::parts::piece::Stage;
+use crate::mirror::parts::set::ChunkSet;
+use crate::mirror::parts::tally::Tally;
+
+impl Mirror {
+    /// Asserts that each chunk matches the work lists and can make no further progress. This is the only scan of all
+    /// chunks.
+    pub(in crate::mirror) fn audit(&mut self) {
+        // Large volumes are checked once in 4096 events.
+        self.agenda.audits += 1;
+        let often = self.chunks.len() <= 64 || self.agenda.audits.is_multiple_of(4096);
+        // Chunks whose deadline has passed may wait for the next tick.
+        let late = self.agenda.next_time() <= self.now;
+        if !self.is_active() || !often || late {
+            return;
+        }
+        #[cfg(test)]
+        let looks = self.chunks.looks.get();
+        let mut tally = Tally::default();
+        for c in 0..self.chunks.len() as u32 {
+            if self.agenda.unprepared.contains(c) {
+                assert!(!self.chunks.is_loaded(c), "chunk {c} is loaded but unprepared");
+                tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[c as usize]));
+                continue;
+            }
+            let given_back = !self.chunks.is_loaded(c);
+            self.load(c);
+            let lists = |agenda: &Agenda| {
+                let Agenda {
+                    to_make, undecided, ..
+                } = agenda;
+                [to_make, undecided, &agenda.blocked].map(ChunkSet::len)
+            };
+            let (before, mut out) = (lists(&self.agenda), Vec::new());
+            self.advance(c, &mut out);
+            let idle = out.is_empty() && self.agenda.due.is_empty() && lists(&self.agenda) == before;
+            assert!(
+                idle,
+                "chunk {c} has work but was not due: {out:?}, {:?}",
+                self.chunks[c as usize]
+            );
+            let chunk = &self.chunks[c as usize];
+            for (i, slot) in chunk.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
+                let change = self.change_for(c, i);
+                let list = change.and_then(|change| self.agenda.changes.get(&(change, slot.disk)));
+                let listed = change.is_none() || list.is_some_and(|list| list.contains(c));
+                assert!(
+                    change == slot.change && listed,
+                    "chunk {c} slot {i} needs {change:?} but is not listed for it: {chunk:?}"
+                );
+                let replicas = &self.disks[usize::from(slot.disk)].replicas;
+                assert!(replicas.contains(c), "chunk {c} is missing from its disk's set");
+            }
+            let compared = !self.may_compare(c) || self.compares.chunks.contains(c);
+            assert!(
+                compared && (!self.has_work(c) || self.sync_queue.contains(c)),
+                "chunk {c} needs a resync but is not queued: {chunk:?}"
+            );
+            assert!(
+                !self.is_put_off(c) || self.agenda.put_off.contains(c),
+                "chunk {c} was refused but is not queued for a retry"
+            );
+            assert_eq!(chunk.tally(), chunk.counted, "chunk {c} has outdated counts");
+            tally.exchange(Tally::default(), chunk.counted);
+            if given_back {
+                self.unload(c);
+                assert!(
+                    !self.chunks.is_loaded(c),
+                    "chunk {c} was unloaded but is not idle"
+                );
+            }
+        }
+        assert_eq!(tally, self.tally);
+        let mut flushing = 0;
+        for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
+            let piece = &self.pieces[p];
+            if piece.stage == Stage::Flushing {
+                flushing += 1;
+                assert!(
+                    self.disks[usize::from(piece.flush_disk)].flushing,
+                    "a write waits for a flush that was not sent: {piece:?}"
+                );
+            }
+        }
+        assert_eq!(flushing, self.flushes.pieces());
+        let paced = self
+            .tasks
+            .iter()
+            .filter(|task| task.works() && task.work.is_paced());
+        assert_eq!(
+            paced.count() + self.paced_jobs(),
+            usize::from(self.sync_queue.paced)
+        );
+        #[cfg(test)]
+        self.chunks.looks.set(looks);
+    }
+}

@@ -1,0 +1,128 @@
+//! Creates replicas: for new chunks, for rebuilds, and for chunks whose content is lost (`begins_lost`).
+
+use crate::config::SlotState;
+use crate::ids::REGIONS_PER_CHUNK;
+use crate::mirror::parts::agenda::CREATING_MAX;
+use crate::mirror::parts::chunk::ReplicaFault;
+use crate::mirror::parts::requests::{Pending, Purpose};
+use crate::mirror::{Effect, Mirror};
+use crate::planted::{self, Bug};
+use crate::replica::Request;
+
+impl Mirror {
+    pub(super) fn create(&mut self, c: u32, i: usize, out: &mut Vec<Effect>) {
+        if self.chunks[c as usize].slots[i].creating {
+            return;
+        }
+        // A chunk with waiting operations is exempt from the limit.
+        if self.agenda.creating >= CREATING_MAX && self.chunks[c as usize].pieces == 0 {
+            self.agenda.to_make.insert(c);
+            return;
+        }
+        self.chunks[c as usize].slots[i].creating = true;
+        self.agenda.creating += 1;
+        // A clone may not know yet that this replica has lost its data.
+        let is_rebuilt = self.chunks[c as usize].slots[i].state == SlotState::Rebuilding;
+        let request = match is_rebuilt && self.config.history.has_clones {
+            true => Request::CreateInDoubt(self.chunk_ref(c, i as u8)),
+            false => Request::CreateChunk(self.chunk_ref(c, i as u8)),
+        };
+        let purpose = Purpose::Create {
+            chunk: c,
+            slot: i as u8,
+            lost: 0,
+        };
+        self.send_slot(c, i as u8, purpose, request, out);
+    }
+
+    /// Sends the next request that initializes a `begins_lost` replica: one `GiveUp` per region, then a second
+    /// `CreateChunk`, which is answered once the marks are durable. Returns false if no step is left.
+    #[cold]
+    pub(in crate::mirror) fn begin_lost(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
+        let Purpose::Create { chunk: c, slot, lost } = pending.purpose else {
+            return false;
+        };
+        self.load(c);
+        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let awaited = there.creating && there.incarnation == pending.incarnation;
+        if !awaited || !there.begins_lost || usize::from(lost) > REGIONS_PER_CHUNK {
+            return false;
+        }
+        let chunk = self.chunk_ref(c, slot);
+        let request = match usize::from(lost) < REGIONS_PER_CHUNK {
+            true => Request::GiveUp {
+                chunk,
+                region: lost,
+                undo: false,
+            },
+            false => Request::CreateChunk(chunk),
+        };
+        let lost = lost + 1;
+        self.send_slot(c, slot, Purpose::Create { chunk: c, slot, lost }, request, out);
+        true
+    }
+
+    /// Guards a replica of a coded volume before it is rebuilt, since it may lose records that were shed. Returns whether it does.
+    pub(in crate::mirror) fn guard_rebuilt(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
+        let Purpose::Create {
+            chunk: c,
+            slot,
+            lost: 0,
+        } = pending.purpose
+        else {
+            return false;
+        };
+        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let is_needed = self.coding.is_on
+            && there.creating
+            && there.incarnation == pending.incarnation
+            && there.state == SlotState::Rebuilding;
+        if is_needed {
+            let request = Request::Guard {
+                chunk: self.chunk_ref(c, slot),
+                config: self.config.config,
+            };
+            self.send_slot(
+                c,
+                slot,
+                Purpose::Create {
+                    chunk: c,
+                    slot,
+                    lost: u8::MAX,
+                },
+                request,
+                out,
+            );
+        }
+        is_needed
+    }
+
+    #[cold]
+    pub(in crate::mirror) fn created(&mut self, c: u32, slot: u8, incarnation: u32, done: bool, full: bool) {
+        self.agenda.creating -= 1;
+        self.load(c);
+        let chunk = &mut self.chunks[c as usize];
+        let there = &mut chunk.slots[usize::from(slot)];
+        if !there.used || there.incarnation != incarnation || !there.creating {
+            return;
+        }
+        there.creating = false;
+        if done {
+            there.present = true;
+            if there.state == SlotState::Rebuilding && there.lost == ReplicaFault::No {
+                there.active = true;
+                chunk.shortcut.needs_map = true;
+                there.clean = if planted::on(Bug::PromoteWithoutCompare) {
+                    !0
+                } else {
+                    0
+                };
+            }
+        } else if full {
+            there.lost = ReplicaFault::NoSpace;
+        } else if self.disks[usize::from(there.disk)].sealed {
+            there.lost = ReplicaFault::Data;
+        }
+        self.refresh(c);
+    }
+}

@@ -1,0 +1,259 @@
+//! Proposals to the control state: one at a time, derived from the present state of the chunks.
+//!
+//! The agenda lists chunks, not proposals. A proposal is built from the chunks' current state, so it is never outdated
+//! when it is made.
+
+use crate::config::{Change, Outcome, Proposal, SlotState};
+use crate::ids::BootId;
+use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault};
+use crate::mirror::parts::set::ChunkSet;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+
+/// Limit of chunks in a promotion.
+const PROMOTE_MAX: usize = 64;
+/// Limit of chunks in another change.
+const CHANGE_MAX: usize = 4096;
+
+impl Mirror {
+    /// Proposes the most urgent change, for the disk with the lowest index. `Record` and `Renew` block no operation and
+    /// are batched: the disk with the most chunks goes first, and only full batches are proposed while preparation
+    /// continues.
+    #[inline]
+    pub(in crate::mirror) fn propose(&mut self, out: &mut Vec<Effect>) {
+        if self.has_proposal() {
+            self.propose_next(out);
+        }
+    }
+
+    #[inline]
+    pub(in crate::mirror) fn has_proposal(&self) -> bool {
+        !self.agenda.changes.is_empty()
+            || self.sweeps.complete().is_some()
+            || self.coding.is_on && self.has_coding_change()
+    }
+
+    #[cold]
+    fn propose_next(&mut self, out: &mut Vec<Effect>) {
+        if self.proposed.is_some() || !self.is_active() {
+            return;
+        }
+        let may = |change: ChangeKind| match self.phase {
+            Phase::Draining => matches!(change, ChangeKind::Stale { .. } | ChangeKind::First),
+            // Record new boots only after any power loss has been reported. Once they are recorded, the next owner can
+            // not detect the loss. A promotion records a boot too.
+            Phase::Attaching if change == ChangeKind::Promote => !self.power_lost,
+            Phase::Attaching => change != ChangeKind::Renew,
+            _ => true,
+        };
+        if self.agenda.changes.is_empty() {
+            let swept = self
+                .sweeps
+                .complete()
+                .filter(|_| self.are_columns_swept())
+                .map(|number| Change::Swept { number });
+            if self.phase == Phase::Serving
+                && let Some(change) = swept.or_else(|| self.coding_change())
+            {
+                self.submit_proposal(change, out);
+            }
+            return;
+        }
+        let least = if self.goes_on_preparing() { CHANGE_MAX } else { 1 };
+        let mut next: Option<(ChangeKind, u16, &ChunkSet)> = None;
+        for (&(change, disk), list) in self.agenda.changes.iter().filter(|((change, _), _)| may(*change)) {
+            let in_bulk = matches!(change, ChangeKind::Record | ChangeKind::Renew);
+            match next {
+                Some((first, ..)) if first != change => break,
+                Some((.., most)) if most.len() >= list.len() => {}
+                _ if in_bulk && (list.len() as usize) < least => {}
+                _ => next = Some((change, disk, list)),
+            }
+            if !in_bulk {
+                break;
+            }
+        }
+        let Some((change, disk, list)) = next else { return };
+        let limit = if change == ChangeKind::Promote {
+            PROMOTE_MAX
+        } else {
+            CHANGE_MAX
+        };
+        let mut chunks: Vec<u32> = list.iter().take(limit).collect();
+        if change == ChangeKind::First
+            && let Some(others) = self.agenda.changes.get(&(ChangeKind::Record, disk))
+        {
+            chunks.extend(others.iter().take(limit - chunks.len()));
+            chunks.sort_unstable();
+        }
+        if change == ChangeKind::Promote {
+            for &c in &chunks {
+                let slots = self.chunks[c as usize].slots.iter_mut();
+                for slot in slots.filter(|slot| slot.disk == disk && slot.change == Some(change)) {
+                    slot.pending = true;
+                }
+                self.refresh(c);
+            }
+        }
+        let state = &self.disks[usize::from(disk)];
+        let (uuid, boot, power) = (state.uuid, state.boot, state.power);
+        let change = match change {
+            ChangeKind::Stale { no_space } => Change::MarkStale {
+                disk: uuid,
+                chunks,
+                no_space,
+            },
+            ChangeKind::Missing => Change::Missing(uuid, chunks),
+            ChangeKind::Rebuild => Change::StartRebuild { disk: uuid, chunks },
+            ChangeKind::First | ChangeKind::Record | ChangeKind::Promote | ChangeKind::Renew => {
+                Change::MarkInSync {
+                    disk: uuid,
+                    chunks,
+                    boot,
+                    power,
+                }
+            }
+        };
+        self.submit_proposal(change, out);
+    }
+
+    fn submit_proposal(&mut self, change: Change, out: &mut Vec<Effect>) {
+        if matches!(change, Change::MarkStale { no_space: true, .. }) {
+            self.prefer_sweeps();
+        }
+        let proposal = Proposal {
+            generation: self.config.generation,
+            config: self.config.config,
+            change,
+        };
+        (self.proposed, self.proposed_at) = (Some(proposal.clone()), self.now);
+        out.push(Effect::Propose(proposal));
+    }
+
+    /// The proposal that the replica in the slot needs. `propose` decides whether the current phase allows it.
+    pub(super) fn change_for(&self, c: u32, i: usize) -> Option<ChangeKind> {
+        let chunk = &self.chunks[c as usize];
+        let slot = &chunk.slots[i];
+        if !slot.used || slot.pending || slot.refused {
+            return None;
+        }
+        let disk = &self.disks[usize::from(slot.disk)];
+        let trusted = chunk.readable();
+        let no_space = slot.lost.elsewhere();
+        match slot.state {
+            _ if self.lacks_old_copy(c, i) => Some(ChangeKind::Missing),
+            SlotState::InSync if slot.lost != ReplicaFault::No => {
+                (trusted != 0 && !chunk.awaits(slot)).then_some(ChangeKind::Stale { no_space })
+            }
+            SlotState::Rebuilding if slot.lost != ReplicaFault::No => Some(ChangeKind::Stale { no_space }),
+            SlotState::InSync if disk.sealed && slot.recorded != disk.boot => {
+                if slot.recorded == BootId::default() && !chunk.ready {
+                    let first = if chunk.pieces > 0 {
+                        ChangeKind::First
+                    } else {
+                        ChangeKind::Record
+                    };
+                    return chunk.all_present().then_some(first);
+                }
+                (chunk.ready && chunk.unsettled == 0 && chunk.in_sync & chunk.lost == 0)
+                    .then_some(ChangeKind::Renew)
+            }
+            SlotState::InSync => None,
+            SlotState::Rebuilding => {
+                let flushed = slot.flush_want.is_some_and(|want| disk.flushed_to >= want)
+                    || planted::on(Bug::PromoteWithoutFlush);
+                (chunk.is_complete(i) && flushed).then_some(ChangeKind::Promote)
+            }
+            SlotState::Stale => (disk.sealed && chunk.ready && trusted != 0 && self.now >= slot.not_before)
+                .then_some(ChangeKind::Rebuild),
+        }
+    }
+
+    /// Flushes a fully copied replica, which is a precondition of its promotion.
+    pub(super) fn see_to_flush(&mut self, c: u32, i: usize, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c as usize];
+        let slot = &chunk.slots[i];
+        if !chunk.is_complete(i) || slot.pending || slot.refused {
+            return;
+        }
+        let d = usize::from(slot.disk);
+        let want = match slot.flush_want {
+            Some(want) => want,
+            None => {
+                let want = self.flushes.seq();
+                self.chunks[c as usize].slots[i].flush_want = Some(want);
+                self.flush_disk(d, out);
+                want
+            }
+        };
+        if self.disks[d].flushed_to < want {
+            self.disks[d].unflushed.insert(c);
+        }
+    }
+
+    pub(in crate::mirror) fn outcome(&mut self, outcome: Outcome, out: &mut Vec<Effect>) {
+        let Some(proposal) = self.proposed.take() else {
+            self.counts.odd += 1;
+            return;
+        };
+        let (config, committed) = match outcome {
+            Outcome::Committed(config) => (config, true),
+            Outcome::Moved(config) => (config, false),
+            // This owner itself has taken the next generation meanwhile.
+            Outcome::Fenced if proposal.generation < self.config.generation => (self.config.clone(), false),
+            Outcome::Fenced => return self.end(Phase::Fenced, out),
+        };
+        if config.generation > self.config.generation {
+            return self.end(Phase::Fenced, out);
+        }
+        if config.config >= self.config.config {
+            self.take_config(config, out);
+        }
+        let (uuid, chunks) = match &proposal.change {
+            Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => return,
+            Change::MarkStale { disk, chunks, .. }
+            | Change::Missing(disk, chunks)
+            | Change::StartRebuild { disk, chunks }
+            | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
+        };
+        let disk = self.disks.place(uuid);
+        for &c in chunks {
+            if c as usize >= self.chunks.len() {
+                continue;
+            }
+            if self.is_recorded(c, &proposal.change) {
+                continue;
+            }
+            self.load(c);
+            let chunk = &mut self.chunks[c as usize];
+            for slot in chunk
+                .slots
+                .iter_mut()
+                .filter(|slot| slot.used && slot.disk == disk)
+            {
+                slot.pending = false;
+                let happened = match &proposal.change {
+                    Change::MarkStale { .. } => slot.state == SlotState::Stale,
+                    Change::Missing(..) => !slot.past.is_old,
+                    Change::StartRebuild { .. } => slot.state != SlotState::Stale,
+                    Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => true,
+                    Change::MarkInSync { boot, .. } => {
+                        slot.state == SlotState::InSync && slot.recorded == *boot
+                    }
+                };
+                // A refused change is retried after a delay.
+                slot.refused |= committed && !happened;
+                if slot.state == SlotState::Rebuilding && slot.lost == ReplicaFault::Disk {
+                    // The replica was lost while its promotion was undecided, and was not promoted. The rebuild
+                    // restarts when its disk returns.
+                    (slot.lost, slot.clean) = (ReplicaFault::No, 0);
+                }
+                if slot.state == SlotState::Rebuilding {
+                    slot.flush_want = None;
+                }
+            }
+            self.refresh(c);
+        }
+        self.agenda.changed = true;
+    }
+}

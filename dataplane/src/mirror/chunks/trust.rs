@@ -1,0 +1,258 @@
+//! Decides which replicas of a chunk are trusted: at attach, after a loss and return, and after a new
+//! configuration. Also decides what has to be compared before the chunk is served.
+//!
+//! An in-sync replica is *lost* from its first fault until it is trusted again or committed as stale. Meanwhile no
+//! operation that requires it is acknowledged. It is trusted again in these cases:
+//! * Its disk has the same boot, so it has lost no state.
+//! * No replica of the chunk kept its boot, but this one's disk is in the same power cycle. If no disk is, all replicas
+//!   are trusted together once all have answered. Either way, the regions in doubt are compared before the chunk is
+//!   used.
+//! * All trusted replicas are suspect, so this one was waited for. When it returns, all are evaluated together again, by
+//!   the rule above.
+//!
+//! At attach every replica begins lost, with the boot that the configuration recorded, so the same rules
+//! apply.
+
+use crate::config::{Change, SLOTS_MAX, SlotState};
+use crate::ids::{BootId, REGIONS_PER_CHUNK};
+use crate::mirror::parts::chunk::{ReplicaFault, slots};
+use crate::mirror::parts::piece::Stage;
+use crate::mirror::{Effect, Mirror, Phase};
+use crate::planted::{self, Bug};
+
+impl Mirror {
+    /// Decides which lost replicas are trusted again.
+    pub(super) fn accept(&mut self, c: u32, out: &mut Vec<Effect>) {
+        let fresh = self.is_fresh(c);
+        if self.has_awaited_returned(c) {
+            self.lose_slots(c, self.chunks[c as usize].readable(), ReplicaFault::Disk);
+        }
+        let chunk = &mut self.chunks[c as usize];
+        let trusted = chunk.in_sync & !chunk.lost;
+        let (mut back, mut kept, mut silent, mut clean) = (0u8, 0u8, 0u8, 0u8);
+        let mut changed = false;
+        for (i, slot) in chunk.slots.iter_mut().enumerate() {
+            let bit = 1u8 << i;
+            // No write is acknowledged before a faulty replica is dropped, so it can serve again if no better one is
+            // left.
+            let last = trusted == 0 && (slot.present || !self.disks[usize::from(slot.disk)].sealed);
+            let has_all = slot.lost.elsewhere() || slot.lost == ReplicaFault::Doubted;
+            let counts = slot.lost == ReplicaFault::Disk || has_all && last;
+            if chunk.in_sync & bit == 0 || !counts {
+                continue;
+            }
+            let disk = &self.disks[usize::from(slot.disk)];
+            if !disk.sealed {
+                silent |= bit;
+                continue;
+            }
+            // A recorded replica that is missing has lost its data. If it were recreated, it would read as all zeros.
+            if !slot.present && (!fresh || slot.recorded != BootId::default()) {
+                slot.lost = ReplicaFault::Data;
+                changed = true;
+                continue;
+            }
+            let faulty = self
+                .proposed
+                .as_ref()
+                .is_some_and(|proposal| match &proposal.change {
+                    // The chunks of a proposal are sorted.
+                    Change::MarkStale {
+                        disk: uuid, chunks, ..
+                    } => *uuid == disk.uuid && chunks.binary_search(&c).is_ok(),
+                    _ => false,
+                });
+            let same = slot.boot == disk.boot || planted::on(Bug::OldBootIsSame);
+            if trusted != 0 {
+                // Other replicas are serving. This one may rejoin only if it lost no state and its removal is not
+                // proposed.
+                if (same || fresh) && !faulty {
+                    (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
+                    changed = true;
+                }
+                continue;
+            }
+            back |= bit;
+            if same || slot.power == disk.power || fresh {
+                kept |= bit;
+            }
+            if !slot.suspect {
+                clean |= bit;
+            }
+        }
+        if trusted == 0 && back != 0 {
+            let waited = self.phase != Phase::Attaching || self.has_waited_for_replicas();
+            let all = silent == 0 || planted::on(Bug::SkipSeal);
+            // Do not continue with only replicas that may have lost data while a better one may still return.
+            if all || kept & clean != 0 && waited {
+                self.agenda.undecided.remove(c);
+                let sure = if kept == 0 { back } else { kept };
+                let (chosen, power_lost) = match sure & clean {
+                    // A replica that lost power still has its flushed data.
+                    0 => (sure | back & clean, kept == 0 || back & clean != 0),
+                    sound => (sound, kept == 0),
+                };
+                // A replica whose promotion is undecided has everything, and may be in sync by now.
+                if !power_lost || self.chunks[c as usize].pending == 0 {
+                    self.choose(c, chosen, back, power_lost, out);
+                    changed = true;
+                }
+            } else if !waited {
+                self.agenda.undecided.insert(c);
+            }
+        }
+        if changed {
+            self.refresh(c);
+        }
+    }
+
+    /// Whether a replica that was waited for has returned in another boot, so that it can neither rejoin the trusted
+    /// replicas nor be dropped. One that may have lost data counts only once the disks of all others are there, too.
+    fn has_awaited_returned(&self, c: u32) -> bool {
+        let chunk = &self.chunks[c as usize];
+        let with_disk = |i: u8| {
+            let slot = &chunk.slots[usize::from(i)];
+            (slot, &self.disks[usize::from(slot.disk)])
+        };
+        let in_sync = || slots(chunk.in_sync).map(with_disk);
+        chunk.readable() != 0
+            && in_sync().any(|(slot, disk)| {
+                let has_all = !slot.suspect && slot.power == disk.power;
+                let has_returned = disk.sealed && slot.boot != disk.boot && chunk.awaits(slot);
+                has_returned && (has_all || in_sync().all(|(_, disk)| disk.sealed))
+            })
+    }
+
+    /// Whether the attach's wait for missing replicas has timed out.
+    pub(in crate::mirror) fn has_waited_for_replicas(&self) -> bool {
+        self.now.saturating_sub(self.started) >= self.limits.attach_wait_ms
+    }
+
+    /// Extends a hurried wait to the next tick while a disk is being sealed. Dropping its healthy replicas would leave their chunks
+    /// one fault away from a loss.
+    pub(super) fn await_seals(&mut self) {
+        let waited = self.now.saturating_sub(self.started);
+        let is_sealing = self
+            .disks
+            .iter()
+            .any(|disk| disk.counted > 0 && disk.up && !disk.sealed);
+        if is_sealing && waited < self.limits.seal_wait_ms {
+            self.limits.attach_wait_ms = self.limits.attach_wait_ms.max(waited + 1);
+        }
+    }
+
+    /// Trusts the `chosen` subset of the returned replicas (`back`), for a chunk that has no trusted replica.
+    pub(super) fn choose(&mut self, c: u32, chosen: u8, back: u8, power_lost: bool, out: &mut Vec<Effect>) {
+        let served = self.chunks[c as usize].served;
+        let fresh = self.is_fresh(c);
+        let mut unflushed = false;
+        let mut same = true;
+        for i in 0..SLOTS_MAX {
+            let slot = &mut self.chunks[c as usize].slots[i];
+            // A replica that is not chosen may lack acknowledged writes of an earlier owner, until it is trusted.
+            slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> i & 1 == 0;
+            if back >> i & 1 == 0 {
+                continue;
+            }
+            let disk = &self.disks[usize::from(slot.disk)];
+            // Unflushed writes of an earlier owner are tracked only per disk.
+            let forgot = if served {
+                slot.lost_unflushed
+            } else {
+                disk.lost_unflushed
+            };
+            unflushed |= forgot && !planted::on(Bug::OldBootIsSame);
+            if chosen >> i & 1 == 0 {
+                // The replica must become stale. If the control state drops the chosen ones instead, it is evaluated
+                // again.
+                slot.lost = ReplicaFault::Doubted;
+                continue;
+            }
+            // Report lost content like a power loss: a guest that outlived the previous owner relies on its
+            // acknowledged writes.
+            self.power_lost |= slot.begins_lost;
+            same &= slot.boot == disk.boot;
+            (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
+        }
+        let chunk = &mut self.chunks[c as usize];
+        // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
+        if power_lost && unflushed && (served || self.reported_loss == Some(false)) {
+            return self.end(Phase::Failed, out);
+        }
+        self.power_lost |= power_lost;
+        if power_lost {
+            chunk.intact = 0;
+        }
+        if served && same {
+            return;
+        }
+        chunk.ready = false;
+        self.flushes.keep_stable();
+        if !fresh {
+            // Compare even if all boots match the recorded ones, because the previous owner may not have finished
+            // comparing.
+            chunk.compare = !0;
+        }
+        let pieces = if chunk.pieces == 0 { 0 } else { self.pieces.len() };
+        for p in 0..pieces {
+            let piece = &mut self.pieces[p];
+            let holds = !matches!(piece.stage, Stage::Waiting | Stage::Ready | Stage::Ended);
+            if self.pieces.is_used(p) && self.pieces[p].chunk == c && holds {
+                let piece = &mut self.pieces[p];
+                if piece.stage == Stage::Flushing {
+                    self.flushes.remove_piece(p);
+                    self.unwritten(p);
+                }
+                self.pieces[p].again = true;
+            }
+        }
+        self.agenda.changed = true;
+    }
+
+    pub(super) fn is_fresh(&self, c: u32) -> bool {
+        let chunk = &self.chunks[c as usize];
+        !chunk.served
+            && chunk.slots.iter().any(|slot| {
+                slot.used && slot.state == SlotState::InSync && slot.recorded == BootId::default()
+            })
+    }
+
+    /// Creates the missing replicas of a new chunk, then marks the chunk ready. All in-sync replicas must be trusted.
+    pub(in crate::mirror) fn prepare(&mut self, c: u32, out: &mut Vec<Effect>) {
+        let fresh = self.is_fresh(c);
+        let mut missing = false;
+        for i in 0..SLOTS_MAX {
+            let slot = &self.chunks[c as usize].slots[i];
+            if slot.used && slot.state == SlotState::InSync && !slot.present {
+                self.create(c, i, out);
+                missing = true;
+            }
+        }
+        if missing || fresh {
+            return;
+        }
+        let chunk = &mut self.chunks[c as usize];
+        chunk.ready = true;
+        chunk.served = true;
+        let mut regions = 0;
+        for slot in &mut chunk.slots {
+            if slot.used && slot.state == SlotState::InSync {
+                regions |= std::mem::take(&mut slot.doubtful);
+            }
+        }
+        if planted::on(Bug::SkipReconcile) {
+            (chunk.compare, regions) = (0, 0);
+        }
+        chunk.intact |= !(chunk.unsettled | regions);
+        let waiting = chunk.pieces > 0;
+        if self.tally.unready == 1 && self.versions.used() > 0 {
+            // Writes that were answered meanwhile can become stable now.
+            self.flushes.want_round(self.now);
+        }
+        self.agenda.changed = true;
+        self.add_unsettled(c, regions);
+        for region in (0..REGIONS_PER_CHUNK as u8).filter(|_| waiting) {
+            self.recheck_region(c, region);
+        }
+    }
+}

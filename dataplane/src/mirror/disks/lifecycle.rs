@@ -1,0 +1,178 @@
+//! The lifecycle of a disk: up, sealed, timed out, lost. The driver reports a disk as down only after every request to
+//! it has ended and none uses memory of the mirror.
+
+use crate::ids::DiskUuid;
+use crate::mirror::parts::chunk::ReplicaFault;
+use crate::mirror::parts::disk::FLUSH_SILENCES;
+use crate::mirror::parts::requests::Purpose;
+use crate::mirror::{Effect, Mirror, Phase, VolumeDisk};
+use crate::planted::{self, Bug};
+use crate::replica::{Request, Sealed, Status};
+
+impl Mirror {
+    /// A disk became reachable. Disks that the volume does not use are remembered for a later configuration.
+    pub fn disk_up(&mut self, uuid: DiskUuid, near: bool, out: &mut Vec<Effect>) {
+        let d = usize::from(self.disks.place(uuid));
+        self.disks[d].near = near;
+        if self.disks[d].up {
+            return;
+        }
+        self.disks[d].up = true;
+        self.seal(d, out);
+        self.pump(out);
+    }
+
+    /// Says whether a disk is a hard disk on this node. Large reads then leave it as soon as small ones do.
+    pub fn set_seeks(&mut self, uuid: DiskUuid, seeks: bool) {
+        let d = usize::from(self.disks.place(uuid));
+        self.disks[d].seeks = seeks;
+    }
+
+    /// A disk is unreachable: no request to it will be answered, and none touches memory of this volume any more.
+    pub fn disk_down(&mut self, uuid: DiskUuid, out: &mut Vec<Effect>) {
+        let d = usize::from(self.disks.place(uuid));
+        self.disks[d].up = false;
+        self.disks[d].abandoned = false;
+        self.lose_disk(d);
+        self.drop_held(Some(d), out);
+        for i in 0..self.requests.places() {
+            if self
+                .requests
+                .get(i)
+                .is_some_and(|pending| usize::from(pending.disk) == d)
+            {
+                let pending = self.free_request(i);
+                self.over(pending, None, out);
+            }
+        }
+        self.pump(out);
+    }
+
+    pub(in crate::mirror) fn seal(&mut self, d: usize, out: &mut Vec<Effect>) {
+        if self.disks[d].up
+            && !matches!(
+                self.phase,
+                Phase::New | Phase::Detached | Phase::Fenced | Phase::Failed
+            )
+        {
+            let stamp = self.config.stamp;
+            self.send(d as u16, stamp.config, Purpose::Seal, Request::Seal, out);
+        }
+    }
+
+    #[cold]
+    pub(in crate::mirror) fn sealed(&mut self, d: usize, sealed: &Sealed) {
+        if !self.disks[d].up {
+            return;
+        }
+        let again = self.disks[d].sealed;
+        if !again {
+            self.load_all_on(d as u16);
+        }
+        let disk = &mut self.disks[d];
+        // The disk always needs a flush. After a new boot it may have lost answered, unflushed writes. In the same boot
+        // it may have executed writes whose replies were lost.
+        disk.last_write = self.flushes.count_answer();
+        if self.phase == Phase::Serving {
+            // Schedule that flush, so that the disk does not count as unflushed for long.
+            self.flushes.want_round(self.now);
+        }
+        (disk.sealed, disk.boot, disk.power) = (true, sealed.boot, sealed.power);
+        (disk.resealing, disk.stable) = (false, sealed.stable);
+        if planted::on(Bug::OldBootIsSame) {
+            disk.lost_unflushed = false;
+        }
+        self.replicas_found(d as u16, sealed, again);
+        if !again {
+            self.column_disk_changed(d);
+        }
+        self.agenda.changed = true;
+    }
+
+    /// Takes the disk out of use until it is sealed again.
+    #[cold]
+    pub(super) fn lose_disk(&mut self, d: usize) {
+        if self.disks[d].sealed {
+            self.load_all_on(d as u16);
+            let disk = &mut self.disks[d];
+            (disk.sealed, disk.resealing, disk.awaits_stamp) = (false, false, false);
+            // Keep the flag from an earlier loss: flushes since then have not restored those writes.
+            let still = disk.lost_unflushed && disk.faulty > 0;
+            disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
+            self.doubt_merges();
+            self.lose_replicas(d as u16);
+            self.column_disk_changed(d);
+        }
+    }
+
+    /// A replica refused a request.
+    #[cold]
+    pub(in crate::mirror) fn slot_refused(
+        &mut self,
+        c: u32,
+        slot: u8,
+        incarnation: u32,
+        status: Status,
+        out: &mut Vec<Effect>,
+    ) {
+        self.load(c);
+        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        if there.incarnation != incarnation {
+            return;
+        }
+        match status {
+            Status::StaleGeneration => self.end(Phase::Fenced, out),
+            Status::DiskFailed => {
+                let disk = usize::from(there.disk);
+                self.lose_disk(disk);
+            }
+            Status::NoChunk | Status::Invalid => self.lose_slots(c, 1 << slot, ReplicaFault::Data),
+            Status::NoSpace => self.lose_slots(c, 1 << slot, ReplicaFault::NoSpace),
+        }
+    }
+
+    /// Restarts all timeouts after a pause of the process or machine. Replies may have arrived during the pause, so it
+    /// does not count as waiting time.
+    pub(in crate::mirror) fn restart_timeouts(&mut self, now: u64) {
+        self.timeouts.awake = now;
+        self.unreadable.values_mut().for_each(|seen| seen.looked = now);
+        for disk in self.disks.iter_mut() {
+            disk.progress = now;
+        }
+        for op in self.ops.iter_mut() {
+            op.progress = now;
+        }
+    }
+
+    /// Reports a disk's activity counter, which grows while the disk works for any volume. A driver that has the
+    /// counter calls this before each [`Mirror::tick`], because requests of this volume may wait behind flushes of
+    /// other volumes.
+    pub fn at_work(&mut self, disk: VolumeDisk, activity: u64) {
+        let disk = &mut self.disks[usize::from(disk.0)];
+        if std::mem::replace(&mut disk.activity, activity) != activity {
+            disk.works = self.now;
+        }
+    }
+
+    pub(in crate::mirror) fn watch_disks(&mut self, out: &mut Vec<Effect>) {
+        let silent = self.limits.silent_ms;
+        for d in 0..self.disks.len() {
+            let disk = &self.disks[d];
+            let works = self.now.saturating_sub(disk.works) < silent;
+            let timeout = if works { FLUSH_SILENCES * silent } else { silent };
+            if disk.out > 0 && self.now.saturating_sub(disk.progress) >= timeout {
+                self.abandon(d, out);
+            }
+        }
+    }
+
+    /// Abandons an unresponsive disk. It stays abandoned until the driver reports it down.
+    pub(in crate::mirror) fn abandon(&mut self, d: usize, out: &mut Vec<Effect>) {
+        if !std::mem::replace(&mut self.disks[d].abandoned, true) {
+            out.push(Effect::Abandon {
+                disk: VolumeDisk(d as u16),
+            });
+            self.lose_disk(d);
+        }
+    }
+}

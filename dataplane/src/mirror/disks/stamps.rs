@@ -1,0 +1,74 @@
+//! Keeps the volume's [stamp](crate::stamp) on the disks.
+//!
+//! A seal carries the stamp. When it is renewed, every sealed disk gets it at once. Until a disk has it durably, further
+//! requests to that disk are held back, and no write or flush is acknowledged on its word. So no disk has a change that its
+//! stamp does not explain. Nothing waits if the volume has only gained snapshots or clones, since those change no record.
+
+use crate::config::VolumeConfig;
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::requests::{Pending, Purpose};
+use crate::mirror::{Effect, Mirror};
+use crate::replica::{Reply, Request};
+
+impl Mirror {
+    /// Takes the stamp of the next configuration. Call this before anything follows from that.
+    pub(in crate::mirror) fn follow_stamp(
+        &mut self,
+        new: &VolumeConfig,
+        has_new_slots: bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let old = &mut self.config;
+        if std::mem::replace(&mut old.stamp, new.stamp) == new.stamp {
+            return;
+        }
+        let (before, now) = (&old.history, &new.history);
+        if has_new_slots
+            || old.size != new.size
+            || old.code.columns != new.code.columns
+            || (before.unswept, &before.branches) != (now.unswept, &now.branches)
+        {
+            self.stamp_needed = new.stamp.config;
+        }
+        for d in 0..self.disks.len() {
+            self.send_stamp(d, out);
+        }
+    }
+
+    /// Sends the stamp to a sealed disk that lacks it.
+    pub(super) fn send_stamp(&mut self, d: usize, out: &mut Vec<Effect>) {
+        let (stamp, is_active) = (self.config.stamp, self.is_active());
+        let disk = &mut self.disks[d];
+        let lacks = is_active && disk.sealed && disk.stamp < stamp.config;
+        disk.awaits_stamp = lacks && disk.stamp < self.stamp_needed;
+        self.may_await_stamp |= disk.awaits_stamp;
+        if lacks && !disk.resealing {
+            self.send(d as u16, stamp.config, Purpose::Stamp, Request::Stamp, out);
+        }
+    }
+
+    #[cold]
+    pub(super) fn stamp_reply(&mut self, pending: Pending, reply: Option<Reply>) {
+        let d = usize::from(pending.disk);
+        match reply {
+            Some(Reply::Done) => {
+                let disk = &mut self.disks[d];
+                disk.stamp = disk.stamp.max(pending.incarnation);
+                disk.awaits_stamp &= disk.stamp < self.stamp_needed;
+            }
+            Some(_) => self.lose_disk(d),
+            None => {}
+        }
+        self.may_await_stamp = self.disks.iter().any(|disk| disk.awaits_stamp);
+        (self.agenda.changed, self.agenda.changed_in_use) = (true, true);
+    }
+
+    /// Whether a disk that has answered a write lacks the stamp. A commit may have released the write from another replica.
+    #[cold]
+    pub(in crate::mirror) fn write_awaits_stamp(&self, p: u32) -> bool {
+        let piece = &self.pieces[p];
+        let chunk = &self.chunks[piece.chunk as usize];
+        slots(piece.acked & chunk.in_sync)
+            .any(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].awaits_stamp)
+    }
+}

@@ -1,0 +1,115 @@
+//! Completion of pieces and operations.
+//!
+//! A finished piece may still have outstanding requests to a lost disk. Its operation is then answered before its
+//! memory is free. A successful read is the exception: it waits, since the disk may still write to the memory that the
+//! guest is about to use.
+
+use crate::mirror::parts::piece::{PieceKind, Stage};
+use crate::mirror::{Effect, Mirror, OpError, OpId, OpKind};
+
+impl Mirror {
+    /// Finishes a piece that holds its blocks.
+    pub(in crate::mirror) fn finish(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+        if self.pieces[p].kind == PieceKind::Zero && error.is_none() {
+            self.count_if_ignored(p);
+        }
+        // The control state knows what is withheld.
+        if error == Some(OpError::Io) && !self.is_withheld(self.pieces[p].chunk) {
+            self.report_damage((self.pieces[p].chunk, self.pieces[p].extent), None, out);
+        }
+        self.writes.remove(&mut self.pieces, p);
+        self.leave(p);
+        self.ended(p, error, out);
+    }
+
+    #[inline(always)]
+    pub(in crate::mirror) fn ended(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+        let (op, busy) = (self.pieces[p].op, self.pieces[p].out > 0);
+        self.pieces[p].stage = Stage::Ended;
+        self.ops[op as usize].left -= 1;
+        if busy {
+            self.ops[op as usize].held += 1;
+        } else {
+            self.give_piece(p);
+        }
+        self.ops[op as usize].progress = self.now;
+        if error.is_some() && self.ops[op as usize].result.is_none() {
+            self.ops[op as usize].result = error;
+        }
+        if self.ops[op as usize].next < self.ops[op as usize].end {
+            self.feed(op, &[]);
+        }
+        self.maybe_done(op, out);
+    }
+
+    #[inline(always)]
+    fn give_piece(&mut self, p: u32) {
+        let c = self.pieces[p].chunk;
+        let chunk = &mut self.chunks[c as usize];
+        chunk.pieces -= 1;
+        if !chunk.ready {
+            self.touch(c);
+        }
+        self.pieces.give(p);
+    }
+
+    /// Answers the operation if none of its pieces is in flight.
+    #[inline(always)]
+    pub(super) fn maybe_done(&mut self, id: u32, out: &mut Vec<Effect>) {
+        let op = &mut self.ops[id as usize];
+        if op.left > 0 || op.next < op.end || op.answered {
+            return;
+        }
+        // An outstanding request may still overwrite the data of a successful read. A failed read has no data to
+        // protect.
+        if op.kind == OpKind::Read && op.result.is_none() && op.held > 0 {
+            return;
+        }
+        op.answered = true;
+        let (result, released) = (op.result, op.held == 0);
+        match result {
+            Some(OpError::Io) => self.counts.io += 1,
+            // The guest of a patient driver sees neither of the next two.
+            _ if self.timeouts.is_patient => {}
+            Some(OpError::NoSpace) => self.counts.no_space += 1,
+            Some(OpError::TimedOut) => self.counts.timeout += 1,
+            _ => {}
+        }
+        if released {
+            self.ops.end(id);
+        }
+        out.push(Effect::Done {
+            op: OpId(id),
+            result: result.map_or(Ok(()), Err),
+            released,
+        });
+    }
+
+    /// Handles the end of a request whose piece has already finished. The last such request releases the memory.
+    pub(in crate::mirror) fn piece_released(&mut self, p: u32, out: &mut Vec<Effect>) {
+        if self.pieces[p].out > 0 {
+            return;
+        }
+        let id = self.pieces[p].op;
+        self.give_piece(p);
+        let op = &mut self.ops[id as usize];
+        op.held -= 1;
+        if op.held > 0 {
+            return;
+        }
+        if op.answered {
+            self.ops.end(id);
+            out.push(Effect::Release { op: OpId(id) });
+        } else {
+            self.maybe_done(id, out);
+        }
+    }
+
+    /// Ends a flush operation that waits.
+    pub(in crate::mirror) fn flush_done(&mut self, id: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+        let op = &mut self.ops[id as usize];
+        op.left = 0;
+        op.result = error;
+        self.maybe_done(id, out);
+    }
+}

@@ -1,0 +1,29 @@
+//! Predicts which replicas an operation will access, so that the driver can prefetch the memory that they need.
+//!
+//! This is only a hint. Nothing is locked or changed, and callers must work correctly if the prediction is wrong.
+
+use crate::ids::BLOCK;
+use crate::mirror::{Mirror, VolumeDisk};
+use crate::replica::ChunkRef;
+
+impl Mirror {
+    /// Visits the replicas that an operation at byte `offset` will probably ask: all of them for a write, one
+    /// for a read.
+    #[inline]
+    pub fn prefetch_hint(&self, offset: u64, write: bool, mut visit: impl FnMut(VolumeDisk, ChunkRef, u16)) {
+        let place = self.config.geometry.piece(offset / BLOCK as u64, 1);
+        let Some(chunk) = self.chunks.get(place.chunk as usize) else {
+            return;
+        };
+        let mut slots = chunk.readable();
+        if !write {
+            slots &= slots.wrapping_neg();
+        }
+        while slots != 0 {
+            let slot = slots.trailing_zeros() as u8;
+            slots &= slots - 1;
+            let disk = VolumeDisk(chunk.slots[usize::from(slot)].disk);
+            visit(disk, self.chunk_ref(place.chunk, slot), place.extent);
+        }
+    }
+}

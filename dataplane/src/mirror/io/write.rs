@@ -1,0 +1,215 @@
+//! A write is sent to all required replicas and completes when all have it. It is resent if a lost replica returns.
+
+use crate::ids::Version;
+use crate::mirror::parts::chunk::ReplicaFault;
+use crate::mirror::parts::piece::{PieceKind, Stage};
+use crate::mirror::parts::requests::Purpose;
+use crate::mirror::{Effect, Mirror, OpError, OpKind};
+use crate::planted::{self, Bug};
+use crate::replica::{Cover, Request};
+
+impl Mirror {
+    pub(super) fn send_write(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let (chunk, region) = self.pieces[p].place();
+        let chunk = &mut self.chunks[chunk as usize];
+        let (need, send) = chunk.targets(region);
+        chunk.shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresWrite)) << region);
+        self.pieces[p].need = need;
+        self.send_to(p, send, out);
+        if send == 0 {
+            self.settle(p, out);
+        }
+    }
+
+    #[inline(always)]
+    fn epoch_of(&self, p: u32) -> Version {
+        if self.coding.is_on {
+            self.coded_epoch(p)
+        } else {
+            self.epoch
+        }
+    }
+
+    fn send_to(&mut self, p: u32, slots: u8, out: &mut Vec<Effect>) {
+        if slots == 0 {
+            return;
+        }
+        if self.pieces[p].version == Version::ZERO {
+            self.pieces[p].version = self.next_version(out);
+            self.pieces[p].epoch = self.epoch_of(p);
+            self.writes.add(&mut self.pieces, p);
+        }
+        let data = self.piece_data(p);
+        let mut left = slots;
+        while left != 0 {
+            let slot = left.trailing_zeros() as u8;
+            left &= left - 1;
+            let span = self.span(p, slot);
+            let piece = &mut self.pieces[p];
+            piece.sent |= 1 << slot;
+            piece.out += 1;
+            let request = if piece.kind == PieceKind::Zero {
+                Request::Zero {
+                    span,
+                    version: piece.version,
+                    epoch: match planted::on(Bug::DiscardBelowCut)
+                        && self.ops[piece.op as usize].kind == OpKind::Discard
+                    {
+                        true => Version::ZERO,
+                        false => piece.epoch,
+                    },
+                    cover: match self.ops[piece.op as usize].kind {
+                        _ if piece.epoch == Version::ZERO => Cover::Data,
+                        OpKind::Zero { .. } if piece.covers => Cover::Stripe,
+                        _ if piece.covers => Cover::Base,
+                        OpKind::Discard if piece.hides => Cover::Data,
+                        OpKind::Discard => Cover::Nothing,
+                        _ if self.config.history.has_base && !planted::on(Bug::ZeroIsAbsent) => Cover::Base,
+                        _ => Cover::Data,
+                    },
+                }
+            } else {
+                Request::Write {
+                    span,
+                    version: piece.version,
+                    epoch: piece.epoch,
+                    crcs: piece.crcs,
+                    crc: piece.crc,
+                    data,
+                }
+            };
+            let chunk = piece.chunk;
+            self.send_slot(chunk, slot, Purpose::Piece { piece: p, slot }, request, out);
+        }
+    }
+
+    /// Completes, fails or resends a write after replies arrived or replicas changed.
+    pub(super) fn settle(&mut self, p: u32, out: &mut Vec<Effect>) {
+        if self.pieces[p].stage != Stage::Sent || self.pieces[p].kind == PieceKind::Read {
+            return;
+        }
+        let (c, region) = self.pieces[p].place();
+        let (required, _) = self.chunks[c as usize].targets(region);
+        let chunk = &self.chunks[c as usize];
+        let (lost, in_sync, pending) = (chunk.lost, chunk.in_sync, chunk.pending);
+        let counts = in_sync | pending | chunk.active;
+        let piece = &mut self.pieces[p];
+        piece.need &= required;
+        if piece.acked & required == 0 {
+            // All required replicas may have been replaced by others that lack the write.
+            piece.need = required;
+        }
+        if planted::on(Bug::AckAtFirst) && piece.acked & in_sync != 0 {
+            piece.need = 0;
+        }
+        if planted::on(Bug::AckBeforeCommit) && piece.acked != 0 {
+            piece.need &= !lost;
+        }
+        if piece.need == 0 && required != 0 {
+            if !self.may_await_stamp || !self.write_awaits_stamp(p) {
+                self.written(p, out);
+            }
+            return;
+        }
+        if piece.sent & counts & !lost != 0 {
+            return;
+        }
+        let epoch = self.epoch_of(p);
+        let piece = &mut self.pieces[p];
+        // A write that is sent again in another epoch reaches another record, and only some replicas have it in the first.
+        let is_due = piece.need & !lost & !piece.no_space != 0;
+        let crosses =
+            piece.since != Version::ZERO && piece.epoch != epoch && !planted::on(Bug::ResendCrossesCut);
+        if piece.again || is_due && crosses {
+            // The piece has outstanding requests only at lost disks, and is resent when its chunk is ready. Its region
+            // needs a resync, because some replicas may have the write and the retry may fail.
+            (piece.again, piece.need, piece.acked, piece.no_space) = (false, 0, 0, 0);
+            if piece.since != Version::ZERO {
+                self.interrupt_write(p);
+            }
+            self.writes.remove(&mut self.pieces, p);
+            self.step_back(p);
+            self.recheck_region(c, region);
+            return;
+        }
+        let refused = piece.no_space & piece.need;
+        if refused != 0 && piece.need & !refused & lost == 0 {
+            // A replica whose promotion is undecided counts as in sync, because the promotion may already be committed.
+            let have = piece.acked & (in_sync | pending);
+            if have != 0 {
+                // Drop the full replicas only if a trusted in-sync replica has the write. If the replica with the write
+                // is lost or its promotion is undecided, the control state may still drop that one instead.
+                let (holds, fulls) = (have & in_sync & !lost, refused & !lost);
+                if holds != 0 && fulls != 0 {
+                    self.lose_slots(c, fulls, ReplicaFault::NoSpace);
+                }
+                return;
+            }
+            if piece.need == refused {
+                // No in-sync replica has room, and none was modified. If a rebuilding replica accepted the write, its
+                // region is copied again.
+                let acked = piece.acked;
+                if acked != 0 {
+                    self.unclean(c, acked, region);
+                    self.recheck_region(c, region);
+                }
+                if self.ops[self.pieces[p].op as usize].kind == OpKind::Discard {
+                    return self.discard_refused(p, out);
+                }
+                if self.expects_room() {
+                    return self.wait_for_room(p);
+                }
+                return self.finish(p, Some(OpError::NoSpace), out);
+            }
+        }
+        let missing = piece.need & !lost & !piece.no_space;
+        if missing != 0 {
+            // A replica has returned, so resend the write to all replicas with a new version. With the old version it
+            // could follow a newer write to other blocks of the extent, and the replicas' versions would differ.
+            // `write_order` keeps the first version, because some replica may have only that.
+            (piece.acked, piece.no_space, piece.version) = (0, 0, Version::ZERO);
+            self.send_write(p, out);
+        }
+    }
+
+    fn written(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let (c, region) = self.pieces[p].place();
+        if self.pieces[p].kind == PieceKind::Zero && self.chunks[c as usize].given_up >> region & 1 != 0 {
+            // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
+            // the given-up mark.
+            self.check_region(self.pieces[p].place());
+        }
+        if self.pieces[p].has_zeroed {
+            self.flushes.note_zeros(self.pieces[p].version);
+            self.sweep_later(c, region);
+        }
+        if let Some(slot) = self.chunks[c as usize].sole()
+            && !planted::on(Bug::SoleCopyUnflushed)
+        {
+            if self.chunks[c as usize].readable() == 0 {
+                // The replica was lost after it answered, perhaps with the write. It gets the write again on its return.
+                return self.unwritten(p);
+            }
+            let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
+            let want = self.flushes.seq();
+            // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
+            if !self.disks[usize::from(disk)].is_flushed(want) {
+                let piece = &mut self.pieces[p];
+                (piece.stage, piece.want, piece.flush_disk) = (Stage::Flushing, want, disk);
+                self.flushes.add_piece(p);
+                self.flush_disk(usize::from(disk), out);
+                return;
+            }
+        }
+        self.finish(p, None, out);
+    }
+
+    /// The only replica of a write was lost before it was flushed: the write is sent again.
+    #[cold]
+    pub(in crate::mirror) fn unwritten(&mut self, p: u32) {
+        let (c, region) = self.pieces[p].place();
+        let (need, _) = self.chunks[c as usize].targets(region);
+        let piece = &mut self.pieces[p];
+        (piece.stage, piece.need, piece.acked) = (Stage::Sent, need, 0);
+    }
+}

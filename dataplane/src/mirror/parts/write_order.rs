@@ -1,0 +1,66 @@
+//! The writes in flight, ordered by the first version that each was sent with.
+//!
+//! All writes below the oldest one have ended, so a flush can make them stable. A resent write gets a new version but
+//! keeps its position, because some replica may have only the first version.
+
+use crate::ids::Version;
+
+use super::piece::Piece;
+use super::slab::{NIL, Slab};
+
+/// A list through the pieces ([`Piece::older`], [`Piece::newer`]).
+#[derive(Debug)]
+pub(crate) struct WriteOrder {
+    oldest: u32,
+    newest: u32,
+}
+
+impl Default for WriteOrder {
+    fn default() -> Self {
+        WriteOrder {
+            oldest: NIL,
+            newest: NIL,
+        }
+    }
+}
+
+impl WriteOrder {
+    /// Appends a write that has a version, unless it is already listed.
+    #[inline]
+    pub(crate) fn add(&mut self, pieces: &mut Slab<Piece>, p: u32) {
+        let piece = &mut pieces[p];
+        if piece.since != Version::ZERO {
+            return;
+        }
+        (piece.since, piece.older, piece.newer) = (piece.version, self.newest, NIL);
+        match self.newest {
+            NIL => self.oldest = p,
+            newest => pieces[newest].newer = p,
+        }
+        self.newest = p;
+    }
+
+    /// Removes a write if it is listed, and clears its version.
+    #[inline]
+    pub(crate) fn remove(&mut self, pieces: &mut Slab<Piece>, p: u32) {
+        let piece = &mut pieces[p];
+        if piece.since == Version::ZERO {
+            return;
+        }
+        (piece.version, piece.since) = (Version::ZERO, Version::ZERO);
+        let (older, newer) = (piece.older, piece.newer);
+        match older {
+            NIL => self.oldest = newer,
+            older => pieces[older].newer = newer,
+        }
+        match newer {
+            NIL => self.newest = older,
+            newer => pieces[newer].older = older,
+        }
+    }
+
+    /// The first version of the oldest write in flight.
+    pub(crate) fn oldest(&self, pieces: &Slab<Piece>) -> Option<Version> {
+        (self.oldest != NIL).then(|| pieces[self.oldest].since)
+    }
+}

@@ -1,0 +1,247 @@
+//! Compares the bytes of replicas whose records are equal. Records name blocks by their checksums, and a block that ends
+//! with its own CRC-32C keeps its checksum when it changes.
+//!
+//! Equal records mean equal bytes, except where a replica may have only a part of some writes:
+//! * It is in doubt: a crash may have kept a record without its data, or the reverse.
+//! * The region is unsettled, and the extent's version is not stable: a write to another block may hide a missed one.
+//!
+//! Such an extent is *doubtful*, and its bytes are compared. Any in-sync replica is right then, since no flush has covered the
+//! difference. One that has not crashed is preferred. A difference takes a new version, so that direct reads notice it.
+//! So does a doubtful extent of which some replica is no member: that one then gets all blocks when it returns.
+//!
+//! A thorough task also compares the other extents. A difference there is a divergence (`verify`).
+
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
+use crate::mirror::parts::chunk::{slots, slots_where};
+use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
+use crate::mirror::parts::requests::Step;
+use crate::mirror::parts::task::{PASSES_MAX, Stage, Task};
+use crate::mirror::parts::types::{BlockPlace, Correction, Divergence};
+use crate::mirror::{Effect, Mirror};
+use crate::planted::{self, Bug};
+use crate::replica::{ExtentImage, Request, Span};
+
+/// The record of an extent, which all members have.
+fn record(task: &Task, e: usize) -> ExtentImage {
+    task.digest(task.in_sync.trailing_zeros() as u8, e).image
+}
+
+/// A block as a member has returned it, if it was read and is good.
+fn block(task: &Task, slot: u8, e: usize, b: usize) -> Option<&[u8; BLOCK]> {
+    let place = (task.bytes.reads.iter()).position(|&read| read == (e as u8, slot))?;
+    let bytes = task.memory.as_ref()?.bytes(place * BLOCKS_PER_EXTENT + b, 1);
+    (bytes.try_into().ok()).filter(|_| task.digest(slot, e).bad >> b & 1 == 0)
+}
+
+/// Plans to send a block to these members.
+fn send(plan: &mut Plan, b: usize, source: Source, members: u8) {
+    plan.source[b] = source;
+    for slot in slots(members) {
+        *plan.install[usize::from(slot)].get_or_insert(0) |= 1 << b;
+    }
+}
+
+impl Mirror {
+    /// Whether the in-sync replicas of an extent may differ under equal records, for a known reason.
+    fn is_doubtful(&self, task: &Task, e: usize) -> bool {
+        let chunk = &self.chunks[task.chunk as usize];
+        let heard = |slot: u8| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].stable;
+        // What one replica has heard holds for all. A disk forgets it when it is closed.
+        let stable = || slots(task.in_sync).map(heard).max().unwrap_or_default();
+        task.in_doubt & task.in_sync != 0
+            || chunk.unsettled >> task.region & 1 != 0
+                && record(task, e).version > stable().max(self.flushes.stable())
+    }
+
+    /// The members from which an extent has to be read.
+    fn to_read(&self, task: &Task, e: usize) -> u8 {
+        let members = task.members & !task.bytes.copied[e];
+        let is_in_doubt = || self.is_doubtful(task, e) || task.in_doubt & members != 0;
+        let is_needed = task.bytes.done >> e & 1 == 0
+            && record(task, e).valid != 0
+            && (members.count_ones() > 1 || !task.corrections.is_empty())
+            && (task.is_thorough || is_in_doubt() && !planted::on(Bug::SettleByChecksum));
+        if is_needed { members } else { 0 }
+    }
+
+    /// Continues a task whose members have equal records in the present epoch.
+    pub(super) fn compare_bytes(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        task.plans.clear();
+        let is_unsettled = self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
+        if task.is_thorough || task.in_doubt != 0 || is_unsettled {
+            let plans: [Plan; EXTENTS_PER_REGION] = std::array::from_fn(|e| Plan {
+                image: record(task, e),
+                ..Plan::default()
+            });
+            task.plans.extend(plans);
+            return self.read_extents(t, out);
+        }
+        self.finish_epoch(t, out);
+    }
+
+    /// Reads as many of the remaining extents as fit into the task's memory. If there are none, ends the comparison.
+    fn read_extents(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let mut reads = Vec::new();
+        for e in 0..EXTENTS_PER_REGION {
+            let members = self.to_read(&self.tasks[t], e);
+            if reads.len() + members.count_ones() as usize <= EXTENTS_PER_REGION {
+                reads.extend(slots(members).map(|slot| (e as u8, slot)));
+            }
+        }
+        if reads.is_empty() {
+            return self.end_comparison(t, out);
+        }
+        if !self.tasks[t].take_memory() {
+            return self.postpone(t);
+        }
+        self.tasks[t].stage = Stage::Comparing;
+        for (place, &(e, slot)) in reads.iter().enumerate() {
+            let task = &self.tasks[t];
+            let request = Request::Read {
+                span: Span {
+                    chunk: self.chunk_ref(task.chunk, slot),
+                    extent: task.extent(e.into()),
+                    first: 0,
+                    count: BLOCKS_PER_EXTENT as u8,
+                },
+                raw: false,
+                view: task.view(),
+                data: self.page(t, place, 0),
+            };
+            let place = place as u8;
+            self.send_step(t, Step::Compare { slot, place }, slot, request, out);
+        }
+        self.tasks[t].bytes.reads = reads;
+    }
+
+    /// Handles a read. `missing`: the blocks that it has not returned.
+    pub(super) fn read_to_compare(&mut self, t: usize, place: usize, missing: BlockMask) {
+        let task = &mut self.tasks[t];
+        let (e, slot) = task.bytes.reads[place];
+        let digest = task.digest(slot, e.into());
+        let expected = digest.image.valid & !digest.bad;
+        task.surprised |= missing & expected != 0;
+        self.spend(t, u64::from(expected.count_ones()) * BLOCK as u64);
+    }
+
+    /// Compares the extents that were read.
+    pub(super) fn judge_bytes(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        if task.surprised {
+            if task.passes >= PASSES_MAX {
+                return self.postpone(t);
+            }
+            // The new digests replace the plans. So the extents that have one are compared again.
+            for (e, plan) in task.plans.iter().enumerate() {
+                task.bytes.done &= !(u16::from(plan.install.iter().any(Option::is_some)) << e);
+            }
+            task.bytes.corrected.clear();
+            task.verify = true;
+            return self.begin_digests(t, out);
+        }
+        let extents = task.bytes.reads.iter().fold(0u16, |all, (e, _)| all | 1 << e);
+        task.bytes.done |= extents;
+        for e in (0..EXTENTS_PER_REGION).filter(|e| extents >> e & 1 != 0) {
+            let valid = self.tasks[t].plans[e].image.valid;
+            for b in (0..BLOCKS_PER_EXTENT).filter(|b| valid >> b & 1 != 0) {
+                self.judge_block(t, e, b);
+            }
+        }
+        self.read_extents(t, out);
+    }
+
+    fn judge_block(&mut self, t: usize, e: usize, b: usize) {
+        let task = &self.tasks[t];
+        let chunk = &self.chunks[task.chunk as usize];
+        let bytes = |slot: u8| block(task, slot, e, b);
+        let read = slots_where(task.members, |slot| bytes(slot).is_some());
+        let rank = |&slot: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> slot & 1);
+        let current = task.in_sync | chunk.equal(task.region);
+        let Some(best) = slots(read & current).min_by_key(rank) else {
+            return;
+        };
+        let place = BlockPlace {
+            chunk: task.chunk,
+            block: u32::from(task.extent(e)) * BLOCKS_PER_EXTENT as u32 + b as u32,
+            epoch: task.epoch,
+        };
+        let excused = match self.is_doubtful(task, e) {
+            true => task.members,
+            false => task.in_doubt & !(1 << best),
+        };
+        let (kind, crc) = task.plans[e].image.sum(b);
+        let applies = |Correction { divergence, kept }: &Correction| {
+            let is_known = |slot| (divergence.copies.iter()).any(|(_, copy)| bytes(slot) == Some(copy));
+            divergence.place == place
+                && kind.of(&divergence.copies[*kept].1[..]) == crc
+                && slots(read & !excused | 1 << best).all(is_known)
+        };
+        if let Some(n) = task.corrections.iter().rposition(applies) {
+            let task = &mut self.tasks[t];
+            task.bytes.corrected.push((e, b, n));
+            return send(&mut task.plans[e], b, Source::Given, task.members);
+        }
+        let differing = slots_where(read & !(1 << best), |slot| bytes(slot) != bytes(best));
+        if differing == 0 {
+            return;
+        }
+        let copy = |slot: u8| {
+            let disk = self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].uuid;
+            Some((disk, Box::new(*bytes(slot)?)))
+        };
+        let divergence = (differing & !excused != 0).then(|| Divergence {
+            place,
+            copies: slots(read & !excused).filter_map(copy).collect(),
+        });
+        // What the task has copied may have come from the wrong side.
+        let copied = match differing & excused & task.in_sync {
+            0 => 0,
+            _ => task.bytes.copied[e],
+        };
+        let targets = differing & excused | copied;
+        send(&mut self.tasks[t].plans[e], b, Source::Good(best), targets);
+        if let Some(divergence) = divergence {
+            self.tasks[t].bytes.diverged |= 1 << e;
+            self.diverged(t, divergence);
+        }
+    }
+
+    /// Sends the blocks that have differed, and the new versions.
+    fn end_comparison(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let copies = self.chunks[self.tasks[t].chunk as usize].copies;
+        let is_absent = self.tasks[t].members.count_ones() < copies.into();
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[t];
+            let Plan { image, install, .. } = task.plans[e];
+            let differs = slots(task.in_sync).any(|slot| install[usize::from(slot)].is_some());
+            let is_unproven = is_absent
+                && image.valid != 0
+                && image.version <= task.version_before
+                && self.is_doubtful(task, e)
+                && !planted::on(Bug::AbsentKeepsVersion);
+            if differs || is_unproven {
+                let task = &mut self.tasks[t];
+                task.plans[e].changed = true;
+                for slot in slots(task.members) {
+                    task.plans[e].install[usize::from(slot)].get_or_insert(0);
+                }
+            }
+        }
+        let task = &mut self.tasks[t];
+        if (task.plans.iter()).all(|plan| plan.install.iter().all(Option::is_none)) {
+            return self.finish_epoch(t, out);
+        }
+        if task.passes >= PASSES_MAX {
+            return self.postpone(t);
+        }
+        for (e, b, n) in std::mem::take(&mut task.bytes.corrected) {
+            let Correction { divergence, kept } = &task.corrections[n];
+            let memory = task.memory.as_mut().expect("a task that has read has memory");
+            (memory.bytes_mut(e * BLOCKS_PER_EXTENT + b, 1)).copy_from_slice(&divergence.copies[*kept].1[..]);
+            task.corrected.insert(n);
+        }
+        task.repairing = [None; VIEWS_MAX];
+        self.carry_out_plans(t, out);
+    }
+}

@@ -1,0 +1,96 @@
+//! Keeps a resync from bringing back a record that was removed, where it would hide a later write.
+//!
+//! A copy of a disk from the last seconds before a crash passes for the disk. It may have a record above epoch zero that the other
+//! replicas have removed since, and their next write of that extent may have gone to a lower epoch. That write gives it away: a
+//! write goes to the newest record of its extent, and a journal keeps the order. So a replica that lacks a record, and has a later
+//! version beneath it, has removed it, or it was never durable there.
+//!
+//! Epochs are made equal newest first. So when in-sync replicas differ in such a record, the task first *surveys* the lower epochs.
+
+use crate::ids::{EXTENTS_PER_REGION, Version};
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::task::{Survey, Task};
+use crate::mirror::{Effect, Mirror};
+use crate::replica::ExtentDigest;
+
+impl Task {
+    /// The in-sync members that certainly have no record of an extent in the present epoch.
+    fn without_record(&self, e: usize) -> impl Iterator<Item = u8> {
+        let sound = self.in_sync & !self.suspect & !self.given_up;
+        slots(sound).filter(move |&slot| *self.digest(slot, e) == ExtentDigest::default())
+    }
+
+    /// The highest version of an extent's record in the present epoch, on the in-sync members.
+    fn version_of(&self, e: usize) -> Version {
+        let versions = slots(self.in_sync).map(|slot| self.digest(slot, e).image.version);
+        versions.max().unwrap_or_default()
+    }
+}
+
+impl Mirror {
+    /// Begins or continues a survey with the digests that have arrived. Returns whether the task waits for further ones.
+    pub(super) fn survey_beneath(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
+        let history = &self.config.history;
+        let task = &mut self.tasks[t];
+        if task.survey.is_running {
+            for slot in slots(task.in_sync) {
+                for e in 0..EXTENTS_PER_REGION {
+                    let version = task.digest(slot, e).image.version;
+                    let newest = &mut task.survey.newest[e][usize::from(slot)];
+                    *newest = version.max(*newest);
+                }
+            }
+            if task.epoch == Version::ZERO {
+                (task.next_epoch, task.survey.is_running) = (task.survey.epoch, false);
+            }
+        } else {
+            // No write goes beneath the present epoch, except those that a volume with a code makes in place.
+            let is_lowest = task.epoch == self.epoch && (self.epoch != Version(1) || history.has_base);
+            let differs = |e| task.version_of(e) != Version::ZERO && task.without_record(e).next().is_some();
+            if [Version::ZERO, task.survey.epoch].contains(&task.epoch)
+                || is_lowest
+                || !(0..EXTENTS_PER_REGION).any(differs)
+            {
+                return false;
+            }
+            task.survey = Survey {
+                epoch: task.epoch,
+                is_running: true,
+                newest: vec![Default::default(); EXTENTS_PER_REGION],
+            };
+        }
+        self.begin_epoch(t, out);
+        true
+    }
+
+    /// Hides from a task's plans the records that an in-sync replica has removed. They go with the task's leftovers.
+    pub(super) fn defer_removed(&mut self, t: usize) {
+        let task = &self.tasks[t];
+        if task.epoch == Version::ZERO || task.epoch != task.survey.epoch {
+            return;
+        }
+        let place = (task.chunk, task.region);
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &mut self.tasks[t];
+            let version = task.version_of(e);
+            let is_later = |slot: u8| task.survey.newest[e][usize::from(slot)] > version;
+            if version == Version::ZERO || !task.without_record(e).any(is_later) {
+                continue;
+            }
+            for slot in slots(task.in_sync) {
+                let digest = task.digests[usize::from(slot)]
+                    .as_mut()
+                    .expect("every member has answered");
+                let leftover = (task.epoch, slot, e as u8);
+                if std::mem::take(&mut digest[e]).image.version != Version::ZERO
+                    && !task.leftovers.contains(&leftover)
+                {
+                    task.leftovers.push(leftover);
+                }
+            }
+            // The removal has to be durable before the replicas count as equal.
+            task.installed = true;
+            self.unsettle(place.0, place.1);
+        }
+    }
+}

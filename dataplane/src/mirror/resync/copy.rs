@@ -1,0 +1,211 @@
+//! Copies an extent as planned (`plan`): the data is read into the memory of the task, checked against the
+//! digests, and installed.
+
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use crate::mirror::parts::plan::Source;
+use crate::mirror::parts::requests::Step;
+use crate::mirror::parts::task::Work;
+use crate::mirror::{Chore, Effect, Mirror};
+use crate::replica::{Request, Span, View, is_scattered};
+
+/// A task that copies gently sends all that is left after this time, since it locks its region and its disks are slow.
+const GENTLE_MS: u64 = 100;
+
+impl Mirror {
+    /// Has rebuilds copy one extent at a time, instead of a region. On a link or a fast disk, a guest's request would wait for a whole
+    /// region many times as long as it usually takes.
+    pub fn copy_gently(&mut self, is_gentle: bool) {
+        self.sync_queue.is_gentle = is_gentle;
+    }
+
+    /// Whether rebuilds copy gently now. One that is late does not.
+    pub(in crate::mirror) fn is_gentle(&self) -> bool {
+        self.sync_queue.is_gentle && !self.deadlines[Chore::Rebuild as usize].status().is_hurried
+    }
+
+    /// Begins to copy the next planned extent, or all of them.
+    pub(super) fn copy_extents(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &self.tasks[t];
+        let is_gentle = self.is_gentle()
+            && task.work == Work::Rebuild
+            && self.now < task.began + GENTLE_MS
+            && !self.conflicts.is_region_wanted(task.chunk, task.region);
+        while self.tasks[t].next_extent < EXTENTS_PER_REGION && !(is_gentle && self.tasks[t].waiting()) {
+            self.tasks[t].next_extent += 1;
+            self.copy_extent(t, self.tasks[t].next_extent - 1, out);
+        }
+    }
+
+    fn copy_extent(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+        let plan = self.tasks[t].plans[e];
+        if plan.install.iter().all(Option::is_none) {
+            return;
+        }
+        if plan.changed {
+            let version = self.next_version(out);
+            self.tasks[t].plans[e].image.version = version;
+        }
+        let wanted = plan
+            .install
+            .iter()
+            .flatten()
+            .fold(0, |all: BlockMask, blocks| all | blocks);
+        self.tasks[t].reads_left[e] = 0;
+        let mut sources = plan.source.iter().filter(|&&source| source != Source::None);
+        if let Some(&source @ Source::Good(slot)) = sources.next()
+            && sources.all(|&other| other == source)
+            && is_scattered(wanted)
+            && wanted == plan.image.valid
+        {
+            return self.read_run(
+                t,
+                e,
+                (0, BLOCKS_PER_EXTENT as u8),
+                (slot, self.tasks[t].view()),
+                false,
+                out,
+            );
+        }
+        let mut b = 0;
+        while b < BLOCKS_PER_EXTENT {
+            if wanted >> b & 1 == 0 || plan.source[b] == Source::Given {
+                b += 1;
+                continue;
+            }
+            let source = plan.source[b];
+            let mut end = b + 1;
+            while end < BLOCKS_PER_EXTENT && wanted >> end & 1 != 0 && plan.source[end] == source {
+                end += 1;
+            }
+            let (slot, raw) = match source {
+                Source::Good(slot) => (slot, false),
+                Source::Raw(slot) => (slot, true),
+                Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
+            };
+            self.read_run(
+                t,
+                e,
+                (b as u8, (end - b) as u8),
+                (slot, self.tasks[t].view()),
+                raw,
+                out,
+            );
+            b = end;
+        }
+        if self.tasks[t].reads_left[e] == 0 {
+            self.install(t, e, out);
+        }
+    }
+
+    /// Reads a run of blocks into the task's memory.
+    pub(in crate::mirror) fn read_run(
+        &mut self,
+        t: usize,
+        e: usize,
+        (first, count): (u8, u8),
+        (slot, view): (u8, View),
+        raw: bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let task = &self.tasks[t];
+        let request = Request::Read {
+            span: Span {
+                chunk: self.chunk_ref(task.chunk, slot),
+                extent: task.extent(e),
+                first,
+                count,
+            },
+            raw,
+            view,
+            data: self.page(t, e, first.into()),
+        };
+        self.tasks[t].reads_left[e] += 1;
+        let step = Step::Read {
+            slot,
+            extent: e as u8,
+            first,
+            count,
+        };
+        self.send_step(t, step, slot, request, out);
+    }
+
+    pub(in crate::mirror) fn page(&self, t: usize, e: usize, b: usize) -> crate::memory::Payload {
+        let memory = self.tasks[t].memory.as_ref().expect("a task has memory");
+        memory.payload(e * BLOCKS_PER_EXTENT + b)
+    }
+
+    /// Handles the read of a run of blocks. If the data does not match the digest, the task requests new digests.
+    pub(in crate::mirror) fn copied(
+        &mut self,
+        t: usize,
+        e: usize,
+        (first, count): (u8, u8),
+        (holes, bad, crcs): (BlockMask, BlockMask, crate::replica::Crcs),
+        slot: u8,
+        out: &mut Vec<Effect>,
+    ) {
+        let task = &mut self.tasks[t];
+        task.reads_left[e] -= 1;
+        let plan = &task.plans[e];
+        for (b, crc) in crcs.iter().enumerate().skip(first.into()).take(count.into()) {
+            if plan.source[b] == Source::None {
+                // A hole that was read with the rest. With zeros there, a store can write the extent at once.
+                let memory = task.memory.as_mut().expect("a task that has read has memory");
+                memory.bytes_mut(e * BLOCKS_PER_EXTENT + b, 1).fill(0);
+                continue;
+            }
+            let raw = plan.source[b] == Source::Raw(slot);
+            let wrong = holes >> b & 1 != 0 || bad >> b & 1 != 0 && !raw || *crc != plan.image.crcs[b];
+            task.surprised |= wrong;
+        }
+        if task.reads_left[e] == 0 && !task.surprised {
+            self.install(t, e, out);
+        }
+    }
+
+    fn install(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+        let plan = self.tasks[t].plans[e];
+        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
+        let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
+        self.counts.adopted += u64::from(plan.adopted.count_ones());
+        self.counts.lost += u64::from(plan.lost.count_ones());
+        if plan.lost != 0 {
+            self.report_record((t, e), (self.tasks[t].epoch, plan.lost), out);
+        }
+        if plan.adopted | plan.lost != 0 {
+            let block = (plan.adopted | plan.lost).trailing_zeros();
+            self.counts.last_damaged = Some((c, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
+        }
+        for (slot, write) in plan.install.iter().enumerate() {
+            let Some(write) = *write else { continue };
+            let slot = slot as u8;
+            let (in_sync, repairs) = (
+                self.tasks[t].in_sync >> slot & 1 != 0,
+                plan.repairs >> slot & 1 != 0,
+            );
+            if write == plan.image.valid && !in_sync {
+                self.tasks[t].bytes.copied[e] |= 1 << slot;
+            }
+            self.tasks[t].installed |= in_sync && !repairs;
+            self.tasks[t].last_repair |= in_sync && repairs;
+            let bytes = u64::from(write.count_ones()) * BLOCK as u64;
+            self.counts.bytes_synced += bytes;
+            self.spend(t, bytes);
+            self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
+            let task = &self.tasks[t];
+            let is_upper = task.epoch != Version::ZERO;
+            let digest = task.digests[usize::from(slot)].as_ref().filter(|_| is_upper);
+            let request = Request::Install {
+                chunk: self.chunk_ref(c, slot),
+                extent,
+                epoch: task.epoch,
+                ordered: is_upper && (in_sync || self.chunks[c as usize].equal(region) >> slot & 1 != 0),
+                bad: digest.map_or(0, |digest| digest[e].bad),
+                image: plan.image,
+                write,
+                data: self.page(t, e, 0),
+            };
+            self.send_step(t, Step::Install { slot }, slot, request, out);
+        }
+    }
+}

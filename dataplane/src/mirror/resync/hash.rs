@@ -1,0 +1,207 @@
+//! The hash pass: reads every block of every replica, and compares their BLAKE3 hashes. Drills use it as proof that the
+//! replicas are equal. Unlike the scrub, it does not rely on the stores' checksums.
+//!
+//! A task locks one region, so guests can go on. It gets the digests, then reads the extents with data from one replica
+//! after the other. It changes nothing: a difference is counted, and left to a resync that compares bytes.
+//!
+//! A region waits until all replicas of its chunk are in sync and it needs no resync. So the pass proves that each region
+//! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
+
+use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::requests::Step;
+use crate::mirror::parts::task::{Stage, Work};
+use crate::mirror::parts::walk::Walk;
+use crate::mirror::{Effect, HashPass, Mirror};
+use crate::replica::{ExtentDigest, Request, Span};
+
+/// The progress of a pass.
+#[derive(Debug)]
+pub(in crate::mirror) struct Hashing {
+    pub(in crate::mirror) pass: HashPass,
+    pub(in crate::mirror) walk: Walk,
+}
+
+fn xor(sum: &mut [u8; 32], hash: &[u8; 32]) {
+    sum.iter_mut().zip(hash).for_each(|(sum, byte)| *sum ^= byte);
+}
+
+/// Whether the replicas have the same lost blocks, and no bad one. The hashes take both for zeros. The rest of the
+/// records may differ: in epoch zero a trimmed block reads like one that was never written.
+fn lack_the_same<'a>(
+    mut replicas: impl Iterator<Item = &'a [ExtentDigest; EXTENTS_PER_REGION]>,
+    is_upper: bool,
+) -> bool {
+    let mut first = None;
+    replicas.all(|extents| {
+        let lost = extents
+            .each_ref()
+            .map(|extent| (extent.image.lost, if is_upper { extent.image.zero } else { 0 }));
+        extents.iter().all(|extent| extent.bad == 0) && *first.get_or_insert(lost) == lost
+    })
+}
+
+impl Mirror {
+    /// Begins the pass with this number, unless it has begun. Any other pass ends. Its result is in the status.
+    pub fn hash_replicas(&mut self, number: Option<u32>, out: &mut Vec<Effect>) {
+        if self.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
+            return;
+        }
+        for task in &mut self.tasks {
+            if task.work == Work::Hash {
+                task.fail_on(|_| true);
+                // It stays paced, but its region is not queued for the new pass.
+                task.work = Work::Rebuild;
+            }
+        }
+        self.prove_stripes(number.is_some());
+        let regions = self.regions();
+        self.hashing = number.map(|number| Hashing {
+            pass: HashPass {
+                number,
+                regions_left: regions,
+                ..HashPass::default()
+            },
+            walk: Walk::new(0..regions),
+        });
+        self.agenda.changed = true;
+        self.pump(out);
+    }
+
+    pub(super) fn pick_to_hash(&mut self) -> Option<(u32, u8, Work)> {
+        // Replicas may differ in records that a sweep was about to remove.
+        let next = self.hashing.as_ref()?.walk.next();
+        let (c, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
+        self.hashing.as_mut()?.walk.advance();
+        Some((c, region, Work::Hash))
+    }
+
+    /// Queues the region of a task that has failed, if that was to hash it.
+    pub(super) fn hash_again(&mut self, t: usize) {
+        let task = &self.tasks[t];
+        if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
+            hashing.walk.repeat(task.region_in_volume());
+        }
+    }
+
+    /// Continues a task that has all digests.
+    pub(super) fn begin_hashing(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[t];
+        (task.stage, task.unhashed) = (Stage::Hashing, task.members);
+        self.hash_next_member(t, out);
+    }
+
+    /// Reads the region from the next member that has data in it, or ends the task.
+    pub(super) fn hash_next_member(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
+        for slot in slots(self.tasks[t].unhashed) {
+            self.tasks[t].unhashed &= !(1 << slot);
+            for e in 0..EXTENTS_PER_REGION {
+                let task = &mut self.tasks[t];
+                let digest = task.digests[usize::from(slot)].as_ref();
+                if digest.is_none_or(|digest| digest[e].image.valid == 0) {
+                    continue;
+                }
+                if !task.take_memory() {
+                    return self.postpone(t);
+                }
+                let span = Span {
+                    chunk: self.chunk_ref(c, slot),
+                    extent: u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16,
+                    first: 0,
+                    count: BLOCKS_PER_EXTENT as u8,
+                };
+                let (data, extent) = (self.page(t, e, 0), e as u8);
+                let request = Request::Read {
+                    span,
+                    raw: false,
+                    view: self.tasks[t].view(),
+                    data,
+                };
+                self.send_step(t, Step::Hash { slot, extent }, slot, request, out);
+            }
+            if self.tasks[t].waiting() {
+                return;
+            }
+        }
+        let task = &mut self.tasks[t];
+        let is_upper = task.epoch != Version::ZERO;
+        task.differs |=
+            task.surprised || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest), is_upper);
+        if is_upper {
+            self.begin_epoch(t, out);
+        } else {
+            self.end_hashing(t);
+        }
+    }
+
+    /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
+    pub(super) fn hash_extent(&mut self, t: usize, slot: u8, e: usize, empty: BlockMask, bad: BlockMask) {
+        let task = &mut self.tasks[t];
+        let memory = task.memory.as_mut().expect("a task that reads has memory");
+        let bytes = memory.bytes_mut(e * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
+        for (b, block) in bytes.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
+            if empty >> b & 1 != 0 {
+                block.fill(0);
+            }
+        }
+        let mut key = [0; 32];
+        key[..4].copy_from_slice(&task.chunk.to_le_bytes());
+        (key[4], key[5]) = (task.region, e as u8);
+        key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
+        xor(
+            &mut task.hashes[usize::from(slot)],
+            blake3::keyed_hash(&key, bytes).as_bytes(),
+        );
+        task.surprised |= bad != 0;
+        let bytes = u64::from((!empty).count_ones()) * BLOCK as u64;
+        self.spend(t, bytes);
+        if let Some(hashing) = &mut self.hashing {
+            hashing.pass.bytes += bytes;
+        }
+    }
+
+    fn end_hashing(&mut self, t: usize) {
+        let task = &mut self.tasks[t];
+        let (c, region) = (task.chunk, task.region);
+        let first = task.hashes[task.members.trailing_zeros() as usize];
+        let differs = task.differs || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first);
+        task.stage = Stage::Idle;
+        if let Some(Hashing { pass, .. }) = &mut self.hashing {
+            pass.regions_left -= 1;
+            xor(&mut pass.hash, &first);
+            if differs {
+                pass.regions_differing += 1;
+                pass.first_differing.get_or_insert((c, region));
+            }
+        }
+        if differs {
+            self.check_bytes((c, region));
+        }
+        self.unlock(t);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_and_bad_blocks_make_replicas_differ_and_trimmed_ones_do_not() {
+        let plain = [ExtentDigest::default(); EXTENTS_PER_REGION];
+        let (mut trimmed, mut lost, mut bad) = (plain, plain, plain);
+        (trimmed[3].image.zero, lost[3].image.lost, bad[3].bad) = (1, 1, 1);
+        for (a, b, same) in [
+            (plain, trimmed, true),
+            (lost, lost, true),
+            (plain, lost, false),
+            (bad, bad, false),
+        ] {
+            assert_eq!(lack_the_same([&a, &b].into_iter(), false), same);
+        }
+        assert!(
+            !lack_the_same([&plain, &trimmed].into_iter(), true),
+            "a zero hides older data"
+        );
+    }
+}

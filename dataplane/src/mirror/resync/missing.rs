@@ -1,0 +1,59 @@
+//! Records that no replica has any more, on branches that skip the one that is known to be missing.
+//!
+//! A link reveals one missing record, and `plan` replaces it with one whose blocks are all lost. Its own link is lost with
+//! it, so further records may be missing up to the next one that has survived. The replacement hides older data from the
+//! views that show it. Every branch that skips it and starts below the survivor needs a replacement of its own.
+//!
+//! These come first, one at a time and the newest first: each one ends the gap that shows the need for those above it.
+
+use crate::history::HEAD;
+use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
+use crate::mirror::parts::task::Stage;
+use crate::mirror::{Effect, Mirror};
+use crate::replica::ExtentImage;
+
+impl Mirror {
+    /// Notes which extents have a record of the task's epoch, which is equal on all members.
+    pub(super) fn note_survivors(&mut self, t: usize) {
+        let task = &mut self.tasks[t];
+        for digest in task.digests.iter().flatten() {
+            for (above, extent) in task.above.iter_mut().zip(digest.iter()) {
+                if extent.image.version != Version::ZERO {
+                    *above = Some(task.epoch);
+                }
+            }
+        }
+    }
+
+    /// Starts the replacements on other branches that the plans need first. Returns whether there are any.
+    pub(super) fn replace_on_branches(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[t];
+            if !task.plans[e].is_missing {
+                continue;
+            }
+            let branches = self.config.history.branches.iter().rev();
+            let mut starts = branches
+                .filter(|branch| branch.skips(task.epoch))
+                .map(|branch| branch.first());
+            let Some(epoch) = starts.find(|&start| start < task.above[e].unwrap_or(HEAD)) else {
+                continue;
+            };
+            let (c, region) = (task.chunk, task.region);
+            self.unsettle(c, region);
+            self.tasks[t].stage = Stage::Replacing;
+            self.counts.lost += u64::from(BlockMask::BITS);
+            let block = u32::from(self.tasks[t].extent(e)) * BlockMask::BITS;
+            self.counts.last_damaged = Some((c, block));
+            self.report_record((t, e), (epoch, BlockMask::MAX), out);
+            let image = ExtentImage {
+                version: self.next_version(out),
+                lost: BlockMask::MAX,
+                ..ExtentImage::default()
+            };
+            self.install_on_all(t, e, epoch, (image, 0, Payload::NONE), out);
+        }
+        self.tasks[t].stage == Stage::Replacing
+    }
+}

@@ -1,0 +1,202 @@
+//! Decides when an unreadable block is recorded as lost, and when a replica that does not retain repairs is dropped.
+
+use crate::ids::EXTENTS_PER_REGION;
+use crate::mirror::Mirror;
+use crate::mirror::parts::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, Slot, slots};
+use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
+use crate::mirror::parts::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
+use crate::planted::{self, Bug};
+
+/// The interval between two attempts adds at most this much to the time for which a block was unreadable.
+const LOOK_MS: u64 = UNREADABLE_MS / 4;
+/// A block that waits for an old copy is tried so often at most, after its first [`UNREADABLE_MS`].
+const TRIES: u64 = 16;
+/// How often a block is repaired before its replica is dropped.
+const REPAIRS_MAX: u8 = 2;
+/// Whether the replica is needed as a source: the plan copies a block from it, and no other in-sync replica has the
+/// complete extent.
+fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
+    if slots(in_sync & !(1 << slot)).any(|other| plan.install[usize::from(other)].is_none()) {
+        return false;
+    }
+    let others = (0..).zip(plan.install).filter(|&(other, _)| other != slot);
+    let sent = others.fold(0, |blocks, (_, install)| blocks | install.unwrap_or(0));
+    (0..).zip(plan.source).any(|(b, source)| {
+        let from_it = matches!(source, Source::Good(from) | Source::Raw(from) if from == slot);
+        from_it && sent >> b & 1 != 0
+    })
+}
+
+impl Unreadable {
+    /// Counts another attempt. Returns whether there were enough.
+    pub(in crate::mirror) fn is_over(&mut self, now: u64) -> bool {
+        self.tried += now.saturating_sub(self.looked).min(LOOK_MS);
+        self.looked = now;
+        self.tried >= UNREADABLE_MS
+    }
+}
+
+impl Mirror {
+    /// Whether the plan would give up a block for the sake of a rebuilding replica, while an old copy that may have it is away. If so,
+    /// the region stays unfinished for [`Limits::old_copy_ms`](crate::mirror::Limits::old_copy_ms), and the others go on. The record of a
+    /// lost block would overwrite the good one when its disk returns.
+    fn awaits_old_copy(&mut self, t: usize) -> bool {
+        let task = &mut self.tasks[t];
+        let (c, chunk) = (task.chunk, &mut self.chunks[task.chunk as usize]);
+        let is_away =
+            |(slot, i): (&Slot, u8)| slot.past.has_left_old || slot.past.is_old && task.members >> i & 1 == 0;
+        if task.members & !(task.in_sync | chunk.pending) == 0
+            || task.plans.iter().all(|plan| plan.given_up() == 0)
+            || !chunk.slots.iter().zip(0..).any(is_away)
+            || self.limits.old_copy_ms == 0
+            || planted::on(Bug::LostBeforeOldCopy)
+        {
+            return false;
+        }
+        let first = Unreadable {
+            looked: self.now,
+            tried: 0,
+        };
+        let seen = self.unreadable.entry((c, task.region)).or_insert(first);
+        if seen.tried >= UNREADABLE_MS {
+            let rested = (self.now - seen.looked).min(self.limits.old_copy_ms / TRIES);
+            (seen.tried, seen.looked) = (seen.tried + rested, seen.looked + rested);
+        }
+        task.failed = !seen.is_over(self.now) || seen.tried < self.limits.old_copy_ms;
+        if task.failed {
+            chunk.starved |= 1 << task.region;
+            chunk.shortcut.flawed |= 1 << task.region;
+            self.agenda.put_off.insert(c);
+        }
+        task.failed
+    }
+
+    /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
+    pub(in crate::mirror) fn resting_regions(&self, c: u32) -> u64 {
+        let all = self.unreadable.range((c, 0)..=(c, u8::MAX));
+        let resting = all.filter(|(_, seen)| {
+            seen.tried >= UNREADABLE_MS && self.now < seen.looked + self.limits.old_copy_ms / TRIES
+        });
+        resting.fold(0, |regions, ((_, region), _)| regions | 1 << region)
+            & self.chunks[c as usize].shortcut.flawed
+            & !self.chunks[c as usize].unsettled
+    }
+
+    /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
+    /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
+    pub(super) fn may_be_readable(&mut self, t: usize, adopt: bool) -> bool {
+        if self.awaits_old_copy(t) {
+            return true;
+        }
+        let task = &mut self.tasks[t];
+        let unreadable = |e: usize| {
+            let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());
+            digests.fold(0, |blocks, digest| {
+                // A block that the device did return has rotted, and will not get better.
+                let returned = (0..).zip(digest[e].found).filter(|&(_, crc)| crc != 0);
+                blocks
+                    | returned.fold(digest[e].unreadable & digest[e].image.valid, |left, (b, _)| {
+                        left & !(1 << b)
+                    })
+            })
+        };
+        let given_up = |plan: &Plan| {
+            let left = (0..)
+                .zip(plan.source)
+                .filter(|&(_, source)| adopt && source == Source::None);
+            left.fold(plan.given_up(), |blocks, (b, _)| {
+                blocks | plan.image.valid & 1 << b
+            })
+        };
+        if (0..EXTENTS_PER_REGION).all(|e| given_up(&task.plans[e]) & unreadable(e) == 0) {
+            return false;
+        }
+        let first = Unreadable {
+            looked: self.now,
+            tried: 0,
+        };
+        let seen = self.unreadable.entry((task.chunk, task.region)).or_insert(first);
+        let hope = !seen.is_over(self.now);
+        if hope {
+            task.failed = true;
+            let (c, region) = (task.chunk, task.region);
+            // The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
+            if self.chunks[c as usize].regions() == 0 {
+                self.check_region((c, region));
+            }
+            self.pause(c);
+        }
+        hope
+    }
+
+    /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the task.
+    pub(super) fn give_up_rotten(&mut self, t: usize) -> bool {
+        let now = self.now;
+        let task = &mut self.tasks[t];
+        let (c, region, in_sync) = (task.chunk, task.region, task.in_sync);
+        task.repairing = [None; VIEWS_MAX];
+        // This is computed before the loop below changes plans: a skipped repair of one replica must not make
+        // another one dispensable.
+        let gives: [bool; VIEWS_MAX] =
+            std::array::from_fn(|slot| task.plans.iter().any(|plan| gives(plan, slot as u8, in_sync)));
+        for slot in slots(task.members) {
+            let first = task.plans.iter().enumerate().find_map(|(e, plan)| {
+                let blocks = plan.install[usize::from(slot)].filter(|_| plan.repairs >> slot & 1 != 0)?;
+                let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
+                Some((extent, blocks.trailing_zeros() as u8))
+            });
+            let Some((extent, block)) = first else { continue };
+            task.repairing[usize::from(slot)] = Some((extent, block));
+            let last_repair = &self.chunks[c as usize].slots[usize::from(slot)].last_repair;
+            let again = (last_repair.extent, last_repair.block) == (extent, block)
+                && last_repair.times >= REPAIRS_MAX
+                && now.saturating_sub(last_repair.at) < REPAIRED_MS;
+            if !again {
+                continue;
+            }
+            if in_sync & !(1 << slot) != 0 && !gives[usize::from(slot)] {
+                self.lose_slots(c, 1 << slot, ReplicaFault::Rotten);
+                return true;
+            }
+            // The replica is still needed. Its bad block stays, and is read from others.
+            for plan in &mut task.plans {
+                if plan.repairs >> slot & 1 != 0 {
+                    plan.install[usize::from(slot)] = None;
+                }
+            }
+            task.repairing[usize::from(slot)] = None;
+        }
+        false
+    }
+
+    /// Counts the repairs of a task that were written.
+    pub(super) fn count_repairs(&mut self, t: usize) {
+        let (c, now) = (self.tasks[t].chunk, self.now);
+        for slot in slots(self.tasks[t].members) {
+            let Some((extent, block)) = self.tasks[t].repairing[usize::from(slot)] else {
+                continue;
+            };
+            let last_repair = &mut self.chunks[c as usize].slots[usize::from(slot)].last_repair;
+            let (same, age) = (
+                (last_repair.extent, last_repair.block) == (extent, block),
+                now.saturating_sub(last_repair.at),
+            );
+            if !same && last_repair.times > 0 && age < 2 * PAUSE_MS {
+                // If two blocks turn bad alternately, the first one keeps its count.
+                continue;
+            }
+            let again = same && age < REPAIRED_MS;
+            let times = if again {
+                last_repair.times.saturating_add(1)
+            } else {
+                1
+            };
+            *last_repair = LastRepair {
+                extent,
+                block,
+                times,
+                at: now,
+            };
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Spreads the tasks of a rebuild over the disks, so that as many as possible read and write at once.
+//!
+//! Each disk has a *window* as a source, and another as a target: its even part of the allowance.
+//! The first chunk or group whose disks are all within theirs gets the next
+//! task, so few are half copied at any time. If there is none, the one with the least busy disks does.
+
+use crate::mirror::Mirror;
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::task::Work;
+
+/// The largest window. More would only queue there.
+const WINDOW_MAX: u16 = 16;
+/// Most chunks or groups that are looked at for one task.
+const LOOKS_MAX: usize = 512;
+
+/// Finds the candidate for the next task.
+pub(in crate::mirror) struct Choice<T> {
+    window: u16,
+    looks: usize,
+    best: Option<(u16, T)>,
+}
+
+impl<T> Choice<T> {
+    /// Offers a candidate whose busiest disk has so many tasks.
+    pub(in crate::mirror) fn offer(&mut self, tasks: u16, candidate: T) {
+        self.looks += 1;
+        if tasks < self.best.as_ref().map_or(WINDOW_MAX, |(least, _)| *least) {
+            self.best = Some((tasks, candidate));
+        }
+    }
+
+    /// Whether further candidates should be offered.
+    pub(in crate::mirror) fn is_open(&self) -> bool {
+        self.looks < LOOKS_MAX && self.best.as_ref().is_none_or(|(tasks, _)| *tasks >= self.window)
+    }
+
+    pub(in crate::mirror) fn best(self) -> Option<T> {
+        self.best.map(|(_, candidate)| candidate)
+    }
+}
+
+impl Mirror {
+    /// The longest time for which the disk of a paced task or job has not answered, milliseconds.
+    pub fn silence(&mut self) -> u64 {
+        if self.sync_queue.paced == 0 {
+            return 0;
+        }
+        self.count_tasks();
+        let waited_for = self
+            .disks
+            .iter()
+            .filter(|disk| disk.out > 0 && disk.tasks != [0; 2] && !disk.abandoned);
+        waited_for
+            .map(|disk| self.now.saturating_sub(disk.progress))
+            .max()
+            .unwrap_or(0)
+    }
+
+    fn count_tasks(&mut self) {
+        self.disks.iter_mut().for_each(|disk| disk.tasks = [0; 2]);
+        for task in self
+            .tasks
+            .iter()
+            .filter(|task| task.works() && task.work.is_paced())
+        {
+            let chunk = &self.chunks[task.chunk as usize];
+            for slot in slots(chunk.in_sync | chunk.active) {
+                self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
+                    [usize::from(chunk.active >> slot & 1)] += 1;
+            }
+        }
+        for (disk, is_target) in self.coding.disks_of_jobs() {
+            self.disks[usize::from(disk)].tasks[usize::from(is_target)] += 1;
+        }
+    }
+
+    pub(in crate::mirror) fn begin_choice<T>(&mut self) -> Choice<T> {
+        self.count_tasks();
+        let tasks = self.sync_queue.allowance.tasks.max(self.due_tasks);
+        Choice {
+            window: tasks.div_ceil(self.disks.len() as u16).max(1),
+            looks: 0,
+            best: None,
+        }
+    }
+
+    /// The next region to rebuild, or the next summary. Chunks with one replica in sync come first.
+    pub(super) fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
+        self.sync_queue.backlog()?;
+        for rank in 0..self.sync_queue.rebuilds.len() {
+            // Volumes are placed in similar patterns. If all began with their first chunk, they would need the same link at the same time.
+            let start = (self.config.id.0.wrapping_mul(0x9e37_79b9) >> 8) % self.chunks.len() as u32;
+            let (mut choice, mut from, mut end) = (self.begin_choice(), start, u32::MAX);
+            while choice.is_open() {
+                let c = match self.sync_queue.rebuilds[rank].next(from) {
+                    Some(c) if c < end => c,
+                    _ if end == start => break,
+                    _ => {
+                        (from, end) = (0, start);
+                        continue;
+                    }
+                };
+                from = c + 1;
+                if !self.has_work(c) {
+                    // The chunk is queued again when it changes.
+                    self.sync_queue.rebuilds[rank].remove(c);
+                    continue;
+                }
+                let chunk = &self.chunks[c as usize];
+                let tasks = slots(chunk.in_sync | chunk.active).map(|slot| {
+                    self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
+                        [usize::from(chunk.active >> slot & 1)]
+                });
+                let tasks = tasks.max();
+                let waits = chunk.shortcut.is_asked || chunk.shortcut.needs_map;
+                choice.offer(tasks.filter(|_| !waits).unwrap_or(WINDOW_MAX), c);
+            }
+            if let Some(c) = choice.best() {
+                let chunk = &self.chunks[c as usize];
+                return Some(match chunk.shortcut.to_summarise & chunk.unclean_regions() {
+                    0 => (
+                        c,
+                        self.take_turn(c, chunk.regions() & !chunk.busy()),
+                        Work::Rebuild,
+                    ),
+                    regions => (c, regions.trailing_zeros() as u8, Work::Summary),
+                });
+            }
+        }
+        self.sync_queue.is_blocked = self.sync_queue.backlog().is_some();
+        None
+    }
+}

@@ -1,0 +1,269 @@
+//! A clone reads the blocks that are absent in its own replicas from its bases, nearest first.
+//!
+//! These reads go straight to an in-sync replica of the base, without its owner: what a retained version shows never
+//! changes. The configuration of a base may be outdated. A replica that has gone stale since still has the version, and one
+//! that may have lost it refuses. A refused read is tried again at each tick.
+
+use crate::config::{Base, SLOTS_MAX, SlotState};
+use crate::ids::{BLOCK, BlockMask, ChunkKey, mask_runs};
+use crate::memory::Payload;
+use crate::mirror::parts::chunk::{slots, slots_where};
+use crate::mirror::parts::edge_memory::{HEAD, TAIL};
+use crate::mirror::parts::piece::{Found, Piece, Stage};
+use crate::mirror::parts::requests::Purpose;
+use crate::mirror::{Effect, Mirror, OpError};
+use crate::planted::{self, Bug};
+use crate::replica::{ChunkRef, Reply, Request, Span, View};
+
+impl Mirror {
+    /// Replaces the bases of a clone. The driver calls this before or soon after the attach, and whenever their replicas
+    /// change. Their disks are in [`Mirror::disks`] from then on.
+    pub fn set_bases(&mut self, bases: Vec<Base>, out: &mut Vec<Effect>) {
+        for slot in bases
+            .iter()
+            .flat_map(|base| base.chunks.lists())
+            .flat_map(|(slots, _)| slots)
+        {
+            self.disks.place(slot.disk);
+        }
+        for (home, _) in bases.iter().flat_map(|base| base.columns.all_homes()) {
+            self.disks.place(home.disk);
+        }
+        let is_coded = bases
+            .iter()
+            .chain(&self.bases)
+            .any(|base| !base.columns.is_empty())
+            && !planted::on(Bug::CloneGoesOn);
+        if bases.iter().chain(&self.bases).any(|base| base.salvage.is_some()) {
+            self.base_holes.forget();
+        }
+        let old = std::mem::replace(&mut self.bases, bases);
+        let [old, new] = [&old, &self.bases].map(|bases| {
+            bases
+                .iter()
+                .map(|base| (base.id, base.epochs, base.shown, &base.columns))
+        });
+        if !old.eq(new) {
+            self.doubt_bases();
+        }
+        for p in 0..self.pieces.len() {
+            if self.pieces[p].base().is_some() {
+                self.pieces[p].tried = 0;
+                self.pieces[p].is_outdated |= is_coded;
+            }
+        }
+        self.retry_bases(out);
+        self.pump(out);
+    }
+
+    /// Moves a piece whose blocks were absent to the next level. Returns false if there is none: they are zeros.
+    pub(in crate::mirror) fn descend(&mut self, p: u32) -> bool {
+        let is_outdated = std::mem::take(&mut self.pieces[p].is_outdated);
+        let Piece { level, chunk, .. } = self.pieces[p];
+        // The bases may not be known yet. A chunk that was added since has no data in this base or beneath.
+        let has_more = match self.bases.get(usize::from(level / 2)) {
+            Some(base) => chunk < base.shown,
+            None => self.bases.is_empty() && self.config.history.has_base,
+        };
+        let next = match level % 2 {
+            0 if is_outdated => level,
+            0 if self.group_beneath(p).is_some() => level + 1,
+            _ if has_more => (level | 1) + 1,
+            _ => return false,
+        };
+        let piece = &mut self.pieces[p];
+        (piece.level, piece.tried, piece.refused) = (next, 0, 0);
+        true
+    }
+
+    /// Asks a column, or a replica of the piece's base, for the blocks that it lacks.
+    pub(in crate::mirror) fn read_base(&mut self, p: u32, out: &mut Vec<Effect>) {
+        let piece = &self.pieces[p];
+        if piece.level % 2 == 1 {
+            return self.read_columns(p, out);
+        }
+        let Some(base) = piece.base().and_then(|base| self.bases.get(base)) else {
+            return;
+        };
+        if piece.chunk >= base.shown {
+            let absent = BlockMask::MAX;
+            return match piece.stage {
+                Stage::EdgeRead => self.edge_reply(p, piece.edges_left, (true, false, false), out),
+                _ => self.read_reply(p, (absent, 0, 0, 0), out),
+            };
+        }
+        let list = &base.chunks[piece.chunk as usize];
+        let all = (1 << list.len().min(SLOTS_MAX)) - 1;
+        let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
+        if in_sync & !piece.tried == 0
+            || self
+                .salvage_of(p)
+                .is_some_and(|salvage| salvage.withholds(piece.chunk))
+        {
+            self.give_edges(p, out);
+            return self.finish(p, Some(OpError::Io), out);
+        }
+        let usable = slots(in_sync & !piece.tried & !piece.refused).filter_map(|slot| {
+            let there = &list[usize::from(slot)];
+            let d = self.disks.known(there.disk);
+            let disk = &self.disks[usize::from(d)];
+            // The owner of the base has not marked the blocks of a `lost` replica yet.
+            let cost = (
+                disk.avoided_until > self.now,
+                self.disk_of_run(p) != Some(d),
+                disk.out + disk.handicap(self.far_for(p)),
+            );
+            (disk.sealed && !there.lost).then_some((cost, slot, d))
+        });
+        let Some((_, slot, disk)) = usable.min() else {
+            return;
+        };
+        let (volume, layer, incarnation) = (base.id, base.layer, list[usize::from(slot)].incarnation);
+        let key = ChunkKey {
+            volume,
+            layer,
+            chunk: piece.chunk,
+        };
+        let (chunk, extent, view) = (
+            ChunkRef { key, incarnation },
+            piece.extent,
+            View::Base(base.epochs),
+        );
+        self.last_read = (self.pieces[p].op, extent, disk);
+        self.ask_beneath(p, slot, |mirror, purpose, (first, count, data)| {
+            let span = Span {
+                chunk,
+                extent,
+                first,
+                count,
+            };
+            let request = Request::Read {
+                span,
+                raw: false,
+                view,
+                data,
+            };
+            mirror.send(disk, incarnation, purpose, request, out);
+        });
+    }
+
+    /// Calls `ask` with the first block, the length and the memory of each run that a piece lacks, or of its next edge. The runs
+    /// are read side by side, and `base_reply` joins their replies into one.
+    pub(in crate::mirror) fn ask_beneath(
+        &mut self,
+        p: u32,
+        slot: u8,
+        mut ask: impl FnMut(&mut Self, Purpose, (u8, u8, Payload)),
+    ) {
+        let (edge, from, _, data) = self.next_of_base(p);
+        let asked = match edge {
+            0 => self.pieces[p].bad,
+            _ => 1 << from,
+        };
+        self.pieces[p].found = Some(Found {
+            asked,
+            ..Found::default()
+        });
+        mask_runs(asked, |first, count| {
+            self.pieces[p].out += 1;
+            let data = data.advance(usize::from(first - from) * BLOCK);
+            ask(self, Purpose::Base { piece: p, slot, edge }, (first, count, data));
+        });
+    }
+
+    /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
+    pub(in crate::mirror) fn next_of_base(&self, p: u32) -> (u8, u8, u8, Payload) {
+        let piece = &self.pieces[p];
+        if piece.stage == Stage::EdgeRead {
+            let (edge, block) = match piece.edges_left & HEAD {
+                0 => (TAIL, piece.first + piece.count - 1),
+                _ => (HEAD, piece.first),
+            };
+            return (edge, block, 1, self.edges.block(piece.edge_pair, edge));
+        }
+        let run = self.missing_run(p);
+        let first = run.trailing_zeros() as u8;
+        let data = self
+            .piece_data(p)
+            .advance(usize::from(first - piece.first) * BLOCK);
+        (0, first, run.count_ones() as u8, data)
+    }
+
+    /// Handles the end of a read of a base. `reply` is `None` if the disk is gone.
+    pub(in crate::mirror) fn base_reply(
+        &mut self,
+        p: u32,
+        slot: u8,
+        edge: u8,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        let piece = &mut self.pieces[p];
+        piece.out -= 1;
+        if piece.stage == Stage::Ended {
+            return self.piece_released(p, out);
+        }
+        piece.found = match (piece.found, reply) {
+            (
+                Some(found),
+                Some(Reply::Read {
+                    holes,
+                    absent,
+                    bad,
+                    lost,
+                    ..
+                }),
+            ) => Some(Found {
+                asked: found.asked,
+                holes: found.holes | holes,
+                absent: found.absent | absent,
+                bad: found.bad | bad,
+                lost: found.lost | lost,
+            }),
+            _ => None,
+        };
+        if edge == 0 && piece.out > 0 {
+            return;
+        }
+        let Some(
+            found @ Found {
+                holes,
+                absent,
+                bad,
+                lost,
+                ..
+            },
+        ) = piece.found
+        else {
+            piece.refused |= 1 << slot;
+            return self.recheck_piece(p, out);
+        };
+        piece.tried |= u8::from(bad != 0) << slot;
+        // What a column has lost, the others may still give.
+        let lost = if piece.reads_columns() { 0 } else { lost };
+        if edge == 0 {
+            self.take_found(p, Found { lost, ..found }, out);
+        } else if lost != 0 && self.seeks_in_stripes(p, edge.into()) {
+            self.pieces[p].tried = 0;
+            self.edge_reply(p, edge, (false, true, false), out);
+        } else {
+            self.pieces[p].tried &= if bad == 0 { 0 } else { u8::MAX };
+            self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
+        }
+    }
+
+    /// Continues the reads that no replica of a base could serve.
+    pub(in crate::mirror) fn retry_bases(&mut self, out: &mut Vec<Effect>) {
+        for p in 0..if self.config.history.has_beneath() {
+            self.pieces.len()
+        } else {
+            0
+        } {
+            let piece = &self.pieces[p];
+            if self.pieces.is_used(p) && piece.level > 0 && piece.reads() && piece.out == 0 {
+                self.pieces[p].refused = 0;
+                self.recheck_piece(p, out);
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Writes that find no room on any replica wait while snapshots are being freed, or may be.
+//!
+//! A snapshot turns overwrites into allocations, so a guest can fill a disk without growing. Its writes wait here and not
+//! at the disk, where they would hold the extents that have to be merged. They end with their timeout, or sooner for a
+//! driver that repeats them (`late`).
+
+use crate::mirror::Mirror;
+
+/// For so long after a replica has found no room, sweeps come before rebuilds.
+const SWEEPS_FIRST_MS: u64 = 10_000;
+
+impl Mirror {
+    /// Notes that a replica has found no room. Rebuilds that fail again and again must not starve the sweep that lets them fit.
+    pub(in crate::mirror) fn prefer_sweeps(&mut self) {
+        self.sweeps_first_until = self.now + SWEEPS_FIRST_MS;
+    }
+
+    pub(in crate::mirror) fn prefers_sweeps(&self) -> bool {
+        self.now < self.sweeps_first_until
+    }
+
+    /// Whether room may become free without an operator.
+    pub(in crate::mirror) fn expects_room(&self) -> bool {
+        self.config.history.has_expiring
+            || self.sweeps.has_work()
+            || self.is_ripening()
+            || self.young_zeros.due().is_some()
+    }
+
+    /// Whether a write has found no room within the last second.
+    pub fn waits_for_room(&self) -> bool {
+        self.now < self.crowded_until
+    }
+
+    /// Whether writes have lately waited for the coding to free space.
+    pub fn waits_for_coding(&self) -> bool {
+        self.now < self.throttled_until
+    }
+
+    /// Requeues a write until the coding has caught up.
+    pub(in crate::mirror) fn wait_for_coding(&mut self, p: u32) {
+        self.throttled_until = self.now + 1_000;
+        self.requeue_write(p);
+    }
+
+    /// Requeues a write that no replica has, to be tried again at the next tick.
+    #[cold]
+    pub(in crate::mirror) fn wait_for_room(&mut self, p: u32) {
+        self.crowded_until = self.now + 1_000;
+        self.requeue_write(p);
+    }
+
+    /// The same without a lack of space.
+    pub(in crate::mirror) fn requeue_write(&mut self, p: u32) {
+        let piece = &mut self.pieces[p];
+        (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
+        let place = piece.place();
+        self.writes.remove(&mut self.pieces, p);
+        self.step_back(p);
+        if !self.crowded.contains(&place) {
+            self.crowded.push(place);
+        }
+    }
+
+    pub(in crate::mirror) fn retry_crowded(&mut self) {
+        if self.coding.is_on && self.config.history.has_base {
+            // Only the first discards find room for their probes, so those that have waited longest go first.
+            self.crowded.reverse();
+        }
+        while let Some((c, region)) = self.crowded.pop() {
+            self.load(c);
+            self.recheck_region(c, region);
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Sweeps free what deleted snapshots held. They run as resync tasks (`sync`), at the pace of rebuilds.
+//!
+//! A task makes each epoch of its region equal on all members, newest first. A sweep then looks at each record:
+//! * If no view shows it, it is removed.
+//! * If the same views show a newer record of its extent, the two are merged (`merge`). This takes no free slot.
+//! * If it has only zeros and nothing lies beneath, it is removed.
+//!
+//! Records with data are removed last, after a flush of all members. No view changes at any moment, so a sweep may end anywhere.
+
+use crate::history::Epochs;
+use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
+use crate::memory::Payload;
+use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::requests::Step;
+use crate::mirror::parts::sweep_queue::Visit;
+use crate::mirror::parts::task::{Stage, Work};
+use crate::mirror::{Effect, Mirror};
+use crate::planted::{self, Bug};
+use crate::replica::{ExtentImage, Request};
+use crate::stripe::Record;
+
+/// Most visits that are looked at to find one that can begin.
+const LOOKS_MAX: usize = 8;
+
+impl Mirror {
+    /// The epochs of all views, including the cuts that may become snapshots.
+    pub(in crate::mirror) fn views(&self) -> Vec<Epochs> {
+        let (history, cuts) = (&self.config.history, self.cuts.open.iter().copied());
+        let views = history
+            .views()
+            .chain(cuts.filter(|_| !planted::on(Bug::SweepIgnoresCut)));
+        views.map(|view| history.epochs(view)).collect()
+    }
+
+    /// Whether zeros may hide a stripe. The coded layer decides when they are freed.
+    fn has_columns(&self, chunk: u32) -> bool {
+        self.config.code.columns.group(chunk).is_some() && !planted::on(Bug::ZerosSwept)
+    }
+
+    pub(in crate::mirror) fn pick_to_sweep(&mut self) -> Option<(u32, u8, Work)> {
+        for look in 0..LOOKS_MAX {
+            // Regions that cannot begin must not keep the pass from the other chunks.
+            let visit = self.sweeps.take(look == LOOKS_MAX - 1)?;
+            self.load(visit.chunk);
+            let chunk = &self.chunks[visit.chunk as usize];
+            if (chunk.unsettled | chunk.busy()) >> visit.region & 1 == 0 && self.may_sync(visit.chunk) {
+                return Some((visit.chunk, visit.region, Work::Sweep(visit)));
+            }
+            self.sweeps.end(visit, false);
+        }
+        None
+    }
+
+    /// Queues a region in which a record may have lost its last data.
+    pub(in crate::mirror) fn sweep_later(&mut self, chunk: u32, region: u8) {
+        if !self.config.history.is_plain() && !self.has_columns(chunk) {
+            self.sweep_discards(chunk, region);
+        }
+    }
+
+    pub(in crate::mirror) fn sweep_discards(&mut self, chunk: u32, region: u8) {
+        self.sweeps.add(Visit {
+            chunk,
+            region,
+            is_extra: true,
+            ..Visit::default()
+        });
+    }
+
+    pub(in crate::mirror) fn sweep_region(&mut self, chunk: u32, region: u8) {
+        self.sweeps.add(Visit {
+            chunk,
+            region,
+            ..Visit::default()
+        });
+    }
+
+    /// Ends the visit of a task that has stopped working.
+    pub(in crate::mirror) fn end_visit(&mut self, t: usize, done: bool) {
+        let task = &self.tasks[t];
+        let visit = match task.work {
+            Work::Sweep(visit) => visit,
+            Work::Code(errand) if !done => return self.retry_visit((task.chunk, task.region), errand),
+            _ => return,
+        };
+        let (layered, again, verifies) = (task.layered, task.sweep_again, task.verifies_next);
+        if task.has_merged && done {
+            self.sweeps.await_flush(self.flushes.seq(), visit);
+            self.flushes.want_round(self.now);
+        }
+        if visit.is_first && done {
+            for region in (1..REGIONS_PER_CHUNK as u8).filter(|region| layered >> region & 1 != 0) {
+                self.sweep_region(visit.chunk, region);
+            }
+        }
+        self.sweeps.end(visit, done);
+        self.note_swept((visit.chunk, visit.region));
+        if done && again {
+            self.sweeps.add(Visit {
+                is_first: false,
+                verifies,
+                ..visit
+            });
+        }
+    }
+
+    /// Looks at the records of an epoch that is equal on all members, and starts the merges.
+    pub(in crate::mirror) fn sweep_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let views = self.views();
+        let task = &mut self.tasks[t];
+        task.stage = Stage::Merging;
+        task.diverged |= task.bytes.diverged;
+        // A region in doubt is settled by this task, and swept by the next.
+        let is_in_doubt = task.in_doubt != 0;
+        task.sweep_again |= is_in_doubt;
+        let (epoch, source) = (task.epoch, task.in_sync.trailing_zeros() as u8);
+        let is_shown = views.iter().any(|view| view.shows(epoch));
+        let is_twin = |other: Version| {
+            planted::on(Bug::SweepAcrossViews)
+                || views.iter().all(|view| view.shows(other) == view.shows(epoch))
+        };
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &mut self.tasks[t];
+            let digests = || task.digests.iter().flatten().map(|digest| &digest[e]);
+            if digests().all(|digest| digest.image.version == Version::ZERO) {
+                continue;
+            }
+            let image = task.digests[usize::from(source)]
+                .as_ref()
+                .expect("every member has answered")[e]
+                .image;
+            // A merge would put the bytes of one replica on all, before anybody has chosen them.
+            let is_mergeable = task.bytes.diverged >> e & 1 == 0;
+            let twin = (task.kept[e].iter()).rposition(|kept| is_mergeable && is_twin(kept.epoch));
+            let wanted = twin.map(|at| image.known() & !task.kept[e][at].image.known());
+            // Zeros of epoch zero read like absent blocks, and a replica may have forgotten them. In a region that is given
+            // up they are known, and no replica forgets them.
+            let forgettable = if epoch == Version::ZERO && task.given_up == 0 {
+                image.zero
+            } else {
+                0
+            };
+            let wanted = wanted.map(|blocks| blocks & !forgettable);
+            // A removal that a crash has interrupted ends before the doubt does: no later owner would know of it.
+            let is_begun = digests().any(|digest| digest.bad & digest.image.valid != 0);
+            let is_chosen = task.diverged >> e & 1 == 0;
+            let in_place = is_chosen
+                && is_shown
+                && twin.is_some_and(|at| self.merges_in_place(t, &self.tasks[t].kept[e][at].image, &image));
+            let task = &mut self.tasks[t];
+            if !is_shown || wanted == Some(0) && !in_place {
+                if !is_in_doubt || is_begun && task.suspect == 0 && !planted::on(Bug::SettleBeforeRemoval) {
+                    task.removals.push((e as u8, epoch));
+                }
+                continue;
+            }
+            task.kept[e].push(Record { epoch, image });
+            let (Some(at), Some(wanted), false) = (twin, wanted, is_in_doubt) else {
+                continue;
+            };
+            task.merges[e] = Some((at, wanted));
+            if !task.take_memory() {
+                return self.postpone(t);
+            }
+            self.read_to_merge(t, e, in_place, out);
+        }
+        if !self.tasks[t].waiting() {
+            self.next_epoch(t, out);
+        }
+    }
+
+    pub(in crate::mirror) fn install_on_all(
+        &mut self,
+        t: usize,
+        e: usize,
+        epoch: Version,
+        what: (ExtentImage, BlockMask, Payload),
+        out: &mut Vec<Effect>,
+    ) {
+        let (image, write, data) = what;
+        for slot in slots(self.tasks[t].members) {
+            // All blocks that do not keep their data are written, or zeroed.
+            self.spend(
+                t,
+                u64::from((write | !image.valid).count_ones().max(1)) * BLOCK as u64,
+            );
+            let (chunk, extent) = (self.chunk_ref(self.tasks[t].chunk, slot), self.tasks[t].extent(e));
+            let request = Request::Install {
+                chunk,
+                extent,
+                epoch,
+                ordered: true,
+                bad: 0,
+                image,
+                write,
+                data,
+            };
+            self.send_step(t, Step::Install { slot }, slot, request, out);
+        }
+    }
+
+    /// Removes the records that have only zeros and cover nothing, once all epochs were looked at.
+    pub(in crate::mirror) fn sweep_zeros(&mut self, t: usize, out: &mut Vec<Effect>) {
+        let task = &self.tasks[t];
+        let is_bare = || !task.codes() && self.bare_regions(task.chunk) >> task.region & 1 != 0;
+        if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
+            return;
+        }
+        let (history, task) = (&self.config.history, &self.tasks[t]);
+        // A clone may read a stale replica, on which the older records are still there.
+        let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk as usize].len();
+        let can_free = !history.has_clones || is_whole && !self.has_columns(task.chunk);
+        if !can_free || task.given_up | task.in_doubt != 0 {
+            return;
+        }
+        // For the same reason, all members need the removal of the older records durably.
+        let needs_flush = history.has_clones || !self.may_merge(t);
+        for e in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[t];
+            let is_empty = |kept: &&Record| kept.image.valid | kept.image.lost == 0;
+            let mut empty = task.kept[e].iter().rev().take_while(is_empty);
+            let Some(&lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
+                continue;
+            };
+            let (place, extent) = ((task.chunk, task.region), task.extent(e));
+            if self.may_hide_base((place.0, extent), out) || self.keeps_zeros(place, lowest) {
+                continue;
+            }
+            let task = &mut self.tasks[t];
+            // What it covers must be gone first.
+            let is_covering = task.removals.iter().any(|&(other, _)| usize::from(other) == e);
+            task.sweep_again |= is_covering || needs_flush || task.kept[e].len() > 1;
+            match (is_covering, needs_flush) {
+                (true, _) => {}
+                (false, true) => task.removals.push((e as u8, lowest.epoch)),
+                (false, false) => self.remove_zeros(t, e, lowest.epoch, out),
+            }
+        }
+    }
+
+    /// Removes the records that are not needed any more. All members are flushed.
+    pub(in crate::mirror) fn remove_records(&mut self, t: usize, out: &mut Vec<Effect>) {
+        self.tasks[t].stage = Stage::Flushing;
+        for (e, epoch) in std::mem::take(&mut self.tasks[t].removals) {
+            self.install_on_all(
+                t,
+                e.into(),
+                epoch,
+                (ExtentImage::default(), 0, Payload::NONE),
+                out,
+            );
+        }
+    }
+}
