@@ -50,6 +50,7 @@ use parts::deadline::Deadline;
 use parts::disk::Disks;
 use parts::edge_memory::EdgeMemory;
 use parts::flushes::Flushes;
+use parts::index::{ChunkNo, PieceId, Table, TaskId};
 pub use parts::limits::{Limits, SHORT_OF_SPACE, WINDOW};
 use parts::piece::{Op, Ops, Piece};
 use parts::requests::{Pending, Purpose, Requests};
@@ -95,7 +96,7 @@ pub struct Mirror {
     /// Sums over all chunks.
     tally: Tally<u64>,
     ops: Ops,
-    pieces: Slab<Piece>,
+    pieces: Slab<PieceId, Piece>,
     requests: Requests,
     conflicts: Conflicts,
     writes: WriteOrder,
@@ -111,10 +112,10 @@ pub struct Mirror {
     flushes: Flushes,
     edges: EdgeMemory,
     // Resync.
-    tasks: Vec<Task>,
+    tasks: Table<TaskId, Task>,
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
-    unreadable: BTreeMap<(u32, u8), Unreadable>,
+    unreadable: BTreeMap<(ChunkNo, u8), Unreadable>,
     /// The interrupted writes of unsettled regions.
     interrupted: Vec<Interrupted>,
     compares: Compares,
@@ -138,7 +139,7 @@ pub struct Mirror {
     sweeps: SweepQueue,
     young_zeros: YoungZeros,
     /// Regions in which writes wait for room, and until when that counts as a lack of space.
-    crowded: Vec<(u32, u8)>,
+    crowded: Vec<(ChunkNo, u8)>,
     crowded_until: u64,
     /// Until when writes count as waiting for the coding.
     throttled_until: u64,
@@ -197,7 +198,7 @@ impl Mirror {
             suspect_disk: None,
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
-            tasks: Vec::new(),
+            tasks: Table::default(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
             interrupted: Vec::new(),
@@ -513,14 +514,14 @@ impl Mirror {
     }
 
     /// The reference by which requests address the replica in a slot.
-    pub(super) fn chunk_ref(&self, c: u32, slot: u8) -> ChunkRef {
+    pub(super) fn chunk_ref(&self, c: ChunkNo, slot: u8) -> ChunkRef {
         ChunkRef {
             key: ChunkKey {
                 volume: self.config.id,
                 layer: self.config.head,
-                chunk: c,
+                chunk: c.0,
             },
-            incarnation: self.chunks[c as usize].slots[usize::from(slot)].incarnation,
+            incarnation: self.chunks[c].slots[usize::from(slot)].incarnation,
         }
     }
 }

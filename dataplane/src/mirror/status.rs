@@ -1,12 +1,13 @@
 //! The status of a mirror. Its figures are counted when they change (`tally`).
 
+use super::parts::index::ChunkNo;
 use super::{Mirror, MirrorStatus};
 use crate::ids::{EXTENT, REGION};
 
 impl Mirror {
     /// Brings the counts up to date with the chunk.
-    pub(super) fn recount(&mut self, c: u32) {
-        let chunk = &mut self.chunks[c as usize];
+    pub(super) fn recount(&mut self, c: ChunkNo) {
+        let chunk = &mut self.chunks[c];
         let new = chunk.tally();
         let old = std::mem::replace(&mut chunk.counted, new);
         self.tally.exchange(old, new);

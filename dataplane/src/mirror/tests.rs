@@ -331,7 +331,7 @@ fn a_rotten_replica_serves_if_it_is_the_last_one() {
     scene.undecided = true;
     scene
         .mirror
-        .lose_slots(0, 1, super::parts::chunk::ReplicaFault::Rotten);
+        .lose_slots(ChunkNo(0), 1, super::parts::chunk::ReplicaFault::Rotten);
     scene.disk_goes(2);
     scene.config.chunks.edit(0)[1].state = SlotState::Stale;
     scene.config.config += 1;
@@ -627,7 +627,7 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
 #[test]
 #[should_panic(expected = "steps back holds blocks")]
 fn step_back_panics_for_a_waiting_piece() {
-    let (mut conflicts, mut pieces) = (Conflicts::default(), Slab::<Piece>::default());
+    let (mut conflicts, mut pieces) = (Conflicts::default(), Slab::<PieceId, Piece>::default());
     let p = pieces.take();
     conflicts.enter(&mut pieces, p, true);
     conflicts.step_back(&mut pieces, p);

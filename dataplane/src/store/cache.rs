@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use super::codec::RECORDS_PER_PAGE;
-use super::ops::List;
+use super::ops::{List, OpId};
 
 /// The smallest cache, frames.
 pub(super) const FRAMES_MIN: usize = 8;
@@ -60,7 +60,7 @@ pub(super) struct Cache {
     reserve: usize,
     hand: usize,
     /// The operation that needs two pages at once, and these pages. They keep their frames.
-    pinned: Option<(u32, [u32; 2])>,
+    pinned: Option<(OpId, [u32; 2])>,
     /// The clock has found no frame, and none was released since.
     is_exhausted: bool,
     dirty: usize,
@@ -159,12 +159,12 @@ impl Cache {
     }
 
     /// Keeps two pages for an operation. Returns false if another one has pinned some.
-    pub(super) fn pin(&mut self, op: u32, pages: [u32; 2]) -> bool {
+    pub(super) fn pin(&mut self, op: OpId, pages: [u32; 2]) -> bool {
         self.pinned.get_or_insert((op, pages)).0 == op
     }
 
     /// Returns whether the operation had pinned pages.
-    pub(super) fn unpin(&mut self, op: u32) -> bool {
+    pub(super) fn unpin(&mut self, op: OpId) -> bool {
         let had = self.pinned.take_if(|(by, _)| *by == op).is_some();
         self.is_exhausted &= !had;
         had

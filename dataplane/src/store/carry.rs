@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use super::codec::{ExtentRecord, Record};
 use super::entries::{CARRIED_ENTRY, CHUNK_CHANGE, ENTRY_MAX, Entry, looks_like_header};
-use super::ops::{NIL, OPS_MAX, Step, Wipe};
+use super::ops::{OPS_MAX, OpId, Step, Wipe};
 use super::{Effect, Store, Tag};
 use crate::checksum;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, mask_runs};
@@ -36,7 +36,7 @@ const SHARED_OPS: usize = OPS_MAX / 2;
 pub(super) struct Carry {
     first_page: usize,
     /// Oldest first: the operation, the journal sequence that it needs, and where its copy begins, as `next` counts.
-    queue: VecDeque<(u32, u64, usize)>,
+    queue: VecDeque<(OpId, u64, usize)>,
     /// Counts the pages that were taken.
     next: usize,
     /// How many of the queue were sent home, have arrived, and are covered by the flush in flight.
@@ -139,7 +139,7 @@ impl Store {
     #[inline(never)]
     pub(super) fn carry(
         &mut self,
-        i: u32,
+        i: OpId,
         (slot, frame): (u32, u32),
         mut record: ExtentRecord,
         out: &mut Vec<Effect>,
@@ -187,7 +187,7 @@ impl Store {
     }
 
     /// Makes room to carry a merge or discard with so many blocks. Returns where its copy begins, or parks it.
-    pub(super) fn room_to_carry(&mut self, i: u32, count: usize, out: &mut Vec<Effect>) -> Option<usize> {
+    pub(super) fn room_to_carry(&mut self, i: OpId, count: usize, out: &mut Vec<Effect>) -> Option<usize> {
         let at = self
             .carry
             .room(count, SHARED_PAGES)
@@ -203,7 +203,7 @@ impl Store {
 
     /// Queues an operation whose entries are in the open journal block.
     #[inline]
-    pub(super) fn enqueue(&mut self, i: u32, slot: u32, need: u64, (at, count): (usize, usize)) {
+    pub(super) fn enqueue(&mut self, i: OpId, slot: u32, need: u64, (at, count): (usize, usize)) {
         let page = self.carry.page(at);
         match count {
             0 => self.carry.fresh_empty += 1,
@@ -217,7 +217,7 @@ impl Store {
 
     /// Starts a write again, and has it wait for what carrying would have spared it.
     #[cold]
-    pub(super) fn write_in_place(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn write_in_place(&mut self, i: OpId, out: &mut Vec<Effect>) {
         self.ops[i].may_carry = false;
         if self.ops.blocked(i) {
             self.ops[i].step = Step::Ordered;
@@ -227,7 +227,7 @@ impl Store {
     }
 
     /// Answers a carried write, whose journal block is written.
-    pub(super) fn answer_carried(&mut self, i: u32, reply: Reply, out: &mut Vec<Effect>) {
+    pub(super) fn answer_carried(&mut self, i: OpId, reply: Reply, out: &mut Vec<Effect>) {
         out.push(Effect::Reply {
             tag: Tag(self.ops[i].tag),
             reply,
@@ -245,13 +245,13 @@ impl Store {
     }
 
     /// The arena page with the copy of a block.
-    fn copy_of(&self, i: u32, block: u8) -> usize {
+    fn copy_of(&self, i: OpId, block: u8) -> usize {
         let op = &self.ops[i];
         (op.copy + (op.mask & ((1 << block) - 1)).count_ones()) as usize
     }
 
     #[cold]
-    fn wipe(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn wipe(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Wipe { blocks, vacated } = self.ops[i].wipe;
         for (slot, blocks) in vacated.into_iter().chain([(self.ops[i].slot, blocks)]) {
             mask_runs(blocks, |first, count| self.zero_data(i, slot, first, count, out));
@@ -331,12 +331,12 @@ impl Store {
     }
 
     /// Gives a read those of these blocks of a slot that carried writes hold. Returns the others.
-    pub(super) fn read_carried(&mut self, i: u32, slot: u32, mut blocks: BlockMask) -> BlockMask {
+    pub(super) fn read_carried(&mut self, i: OpId, slot: u32, mut blocks: BlockMask) -> BlockMask {
         let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
             unreachable!()
         };
         let mut earlier = self.ops.carrier_before(i);
-        while earlier != NIL && !planted::on(Bug::ReadSkipsCarried) {
+        while earlier != OpId::NONE && !planted::on(Bug::ReadSkipsCarried) {
             let held = if self.ops[earlier].slot == slot {
                 self.ops[earlier].mask & blocks
             } else {

@@ -1,14 +1,14 @@
 //! Creating and dropping replicas in the chunk table. The extents of a dropped replica are freed in the background.
 
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::{Effect, Store, Tag};
 use crate::ids::{Generation, Version};
 use crate::replica::{ChunkRef, Header, Request, Status};
 
 impl Store {
     #[cold]
-    pub(super) fn begin_create(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_create(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(request @ (Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk))) =
             self.ops[i].request
         else {
@@ -45,7 +45,7 @@ impl Store {
         self.wait_flush(i, need, Step::LastFlush);
     }
 
-    pub(super) fn begin_drop(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_drop(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::DropChunk(chunk)) = self.ops[i].request else {
             unreachable!()
         };

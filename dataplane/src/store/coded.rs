@@ -2,7 +2,7 @@
 
 use super::codec::{ExtentRecord, FORMAT_STRIPES, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::tables::ABSENT;
 use super::{Effect, Store};
 use crate::code::role;
@@ -11,7 +11,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{ChunkRef, Reply, Request, Status};
 
 impl Store {
-    pub(super) fn answer_map(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn answer_map(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let chunk = &self.tables.chunks[self.ops[i].place as usize];
         let in_doubt = chunk.entry.in_doubt;
         let mut records = chunk.uppers.regions() | in_doubt | chunk.entry.given_up;
@@ -35,7 +35,7 @@ impl Store {
         );
     }
 
-    pub(super) fn answer_room(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn answer_room(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let (free, slots, volume) = (
             self.windows.free() as u32,
             self.slots() as u32,
@@ -71,7 +71,7 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_guard(&mut self, i: u32, chunk: &ChunkRef, config: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_guard(&mut self, i: OpId, chunk: &ChunkRef, config: u32, out: &mut Vec<Effect>) {
         let place = self.ops[i].place;
         if !self.alive(place, chunk) {
             return self.refuse(i, Status::NoChunk, out);
@@ -97,7 +97,7 @@ impl Store {
     /// over zeros, and the owner would adopt them in place of the stripe's data. Returns false if the operation was parked.
     pub(super) fn uncover(
         &mut self,
-        i: u32,
+        i: OpId,
         (slot, frame): (u32, u32),
         mut record: ExtentRecord,
         blocks: BlockMask,

@@ -1,7 +1,7 @@
 //! Handling of I/O completions.
 
 use super::codec::{RECORD, RECORDS_PER_PAGE, Record};
-use super::ops::{List, NIL, Step};
+use super::ops::{List, NIL, OpId, Step};
 use super::thin::ZEROS;
 use super::{Effect, Failure, Kind, Store};
 use crate::checksum::Crc;
@@ -21,29 +21,30 @@ impl Store {
             self.fail(Failure::Gone, out);
         }
         if kind == Kind::Data as u8 || kind == Kind::Verify as u8 || kind == Kind::Early as u8 {
-            self.ops[index].ios -= 1;
+            let i = OpId(index);
+            self.ops[i].ios -= 1;
             if kind == Kind::Data as u8 && extent == ZEROS {
                 // A carried change holds its extent until a flush has covered its zeros.
-                if self.ops[index].copy == NIL {
-                    self.tables.chunks[self.ops[index].place as usize].zeroed_in = self.flusher.sent;
+                if self.ops[i].copy == NIL {
+                    self.tables.chunks[self.ops[i].place as usize].zeroed_in = self.flusher.sent;
                 }
-                self.zeroed(index, count);
+                self.zeroed(i, count);
             }
             if self.failed.is_some() {
-                if self.ops[index].ios == 0 {
-                    self.end(index, Reply::Refused(Status::DiskFailed), out);
+                if self.ops[i].ios == 0 {
+                    self.end(i, Reply::Refused(Status::DiskFailed), out);
                     self.ops.forget_waiting();
                 }
             } else if kind == Kind::Verify as u8 {
-                self.verify_completed(index, extent, first, count, completion, out);
+                self.verify_completed(i, extent, first, count, completion, out);
             } else if kind == Kind::Early as u8 {
-                self.early_completed(index, first, count, completion);
-            } else if let Some(Request::Read { .. }) = self.ops[index].request {
-                self.read_completed(index, first, count, completion, out);
+                self.early_completed(i, first, count, completion);
+            } else if let Some(Request::Read { .. }) = self.ops[i].request {
+                self.read_completed(i, first, count, completion, out);
             } else if !ok {
                 self.fail(Failure::Data, out);
             } else {
-                self.changed(index, out);
+                self.changed(i, out);
             }
         } else if kind == Kind::Journal as u8 {
             self.journal_completed(token & ((1 << 56) - 1), ok, out);
@@ -83,7 +84,7 @@ impl Store {
     /// Handles the completion of one part of a change. The change is answered when all its data and its journal block
     /// are written.
     #[inline(always)]
-    fn changed(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn changed(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let op = &self.ops[i];
         if op.ios > 0 || op.journaling {
             return;

@@ -4,7 +4,7 @@
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
 
 use super::codec::ExtentRecord;
-use super::ops::{NIL, Step};
+use super::ops::{NIL, OpId, Step};
 use super::tables::{ABSENT, Chunk, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
@@ -14,7 +14,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{ChunkRef, ExtentDigest, Others, Reply, Request, Status};
 
 impl Store {
-    pub(super) fn go_on_digest(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn go_on_digest(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Digest {
             chunk,
             region,
@@ -70,7 +70,7 @@ impl Store {
     /// The digest of one record before its data is verified, and its slot. `None` if the operation was parked or has ended.
     fn digest_extent(
         &mut self,
-        i: u32,
+        i: OpId,
         chunk: &ChunkRef,
         extent: u16,
         epoch: Version,
@@ -113,7 +113,7 @@ impl Store {
 
     fn load_record(
         &mut self,
-        i: u32,
+        i: OpId,
         slot: u32,
         chunk: &ChunkRef,
         extent: u16,
@@ -128,11 +128,11 @@ impl Store {
         record
     }
 
-    fn verify(&mut self, i: u32, slot: u32, n: u8, first: u8, count: u8, out: &mut Vec<Effect>) {
+    fn verify(&mut self, i: OpId, slot: u32, n: u8, first: u8, count: u8, out: &mut Vec<Effect>) {
         self.ops[i].ios += 1;
         let digest = self.ops[i].digest.as_ref().expect("the digest should exist");
         out.push(Effect::Io {
-            token: token(Kind::Verify, n, first, count, i),
+            token: token(Kind::Verify, n, first, count, i.0),
             io: Io::Verify {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,
@@ -144,7 +144,7 @@ impl Store {
     /// Handles the checksums of a run of blocks. If the read failed, retries the blocks one by one.
     pub(super) fn verify_completed(
         &mut self,
-        i: u32,
+        i: OpId,
         n: u8,
         first: u8,
         count: u8,
@@ -184,7 +184,7 @@ impl Store {
         self.end_digest(i, out);
     }
 
-    fn end_digest(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn end_digest(&mut self, i: OpId, out: &mut Vec<Effect>) {
         if self.ops[i].ios > 0 || self.ops[i].step != Step::Under {
             return;
         }

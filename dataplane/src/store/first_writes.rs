@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use super::codec::{ExtentRecord, RECORDS_PER_PAGE, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::{Effect, Store};
 use crate::ids::BlockMask;
 use crate::planted::{self, Bug};
@@ -80,7 +80,7 @@ impl FirstWrites {
 
 impl Store {
     /// Notes that the data of a write that has set marks is written.
-    pub(super) fn first_written(&mut self, i: u32) {
+    pub(super) fn first_written(&mut self, i: OpId) {
         // Whole extents mostly come from a stream, which does not return to them.
         let is_streamed = self.ops[i].mask == BlockMask::MAX && self.is_upgraded();
         self.first_writes.is_urgent |= !self.ops[i].may_carry && !is_streamed;
@@ -159,7 +159,7 @@ impl Store {
     /// first write may be torn. The caller has made room in the journal.
     pub(super) fn may_rewrite(
         &mut self,
-        i: u32,
+        i: OpId,
         (slot, frame): (u32, u32),
         record: &ExtentRecord,
         blocks: BlockMask,

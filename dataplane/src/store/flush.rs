@@ -3,7 +3,7 @@
 //! An operation that needs durable journal blocks first waits until they are written. Only one flush is in flight at a
 //! time; operations that arrive meanwhile wait for the next one. On a device without a volatile cache, a flush ends at once.
 
-use super::ops::{List, Step};
+use super::ops::{List, OpId, Step};
 use super::{Effect, Kind, Store, token};
 use crate::disk::Io;
 use crate::replica::Reply;
@@ -135,14 +135,14 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_flush(&mut self, i: u32) {
+    pub(super) fn begin_flush(&mut self, i: OpId) {
         self.counters.flushes += 1;
         self.wait_flush(i, 0, Step::LastFlush);
     }
 
     /// Parks an operation until the journal before `need`, and all writes completed by then, are durable. The operation
     /// resumes at `step`.
-    pub(super) fn wait_flush(&mut self, i: u32, need: u64, step: Step) {
+    pub(super) fn wait_flush(&mut self, i: OpId, need: u64, step: Step) {
         self.ops[i].step = step;
         self.ops[i].need = need;
         if need <= self.journal.complete() {
@@ -152,7 +152,7 @@ impl Store {
         }
     }
 
-    fn await_next_flush(&mut self, i: u32) {
+    fn await_next_flush(&mut self, i: OpId) {
         match self.ops[i].request.is_none() && self.is_upgraded() {
             true => self.flusher.frees += 1,
             false => self.flusher.is_awaited = true,
@@ -267,7 +267,7 @@ impl Store {
         self.clear_marks(out);
     }
 
-    fn last_flush(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn last_flush(&mut self, i: OpId, out: &mut Vec<Effect>) {
         if let Some(crate::replica::Request::Seal) = self.ops[i].request {
             self.seal_durable(i, out);
         } else {

@@ -7,7 +7,7 @@
 
 use super::codec::{ChunkState, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::{Reclaim, Step};
+use super::ops::{OpId, Reclaim, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;
@@ -16,7 +16,7 @@ use crate::replica::{Reply, Request};
 
 impl Store {
     /// Starts or resumes freeing an extent in the background.
-    pub(super) fn advance_free(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn advance_free(&mut self, i: OpId, out: &mut Vec<Effect>) {
         if self.ops[i].step == Step::FreeJournal {
             return self.journal_freeing(i, out);
         }
@@ -91,14 +91,14 @@ impl Store {
     }
 
     /// Zeroes the whole slot of an operation.
-    pub(super) fn begin_zeroing(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_zeroing(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let slot = self.ops[i].slot;
         self.ops[i].step = Step::Zeroing;
         self.zero_data(i, slot, 0, 16, out);
     }
 
     /// Removes the record, once the slot's zeros are durable.
-    pub(super) fn journal_freeing(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn journal_freeing(&mut self, i: OpId, out: &mut Vec<Effect>) {
         self.ops[i].step = Step::FreeJournal;
         let slot = self.ops[i].slot;
         let Some(frame) = self.find_page(i, slot, out) else {
@@ -133,7 +133,7 @@ impl Store {
     }
 
     /// Ends an operation whose free is durable.
-    pub(super) fn freed(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn freed(&mut self, i: OpId, out: &mut Vec<Effect>) {
         self.release_slot(self.ops[i].slot);
         if self.ops[i].reclaim == Reclaim::Running {
             self.reclaimed(i);
@@ -146,7 +146,7 @@ impl Store {
         }
     }
 
-    fn end_freeing(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn end_freeing(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let place = self.ops[i].place;
         let chunk = &mut self.tables.chunks[place as usize];
         chunk.freeing -= 1;

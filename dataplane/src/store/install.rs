@@ -1,7 +1,7 @@
 //! An install replaces an extent with the exact image that the owner sends. Resync, repair and adoption use installs.
 
 use super::codec::{FORMAT_LOG, Record};
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::write::Found;
 use super::{Effect, Failure, Store};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};
@@ -10,7 +10,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{Request, Status, is_scattered};
 
 impl Store {
-    pub(super) fn begin_install(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_install(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Install {
             chunk,
             extent,
@@ -115,7 +115,7 @@ impl Store {
     }
 
     /// Writes blocks from a buffer for a whole extent.
-    fn write_blocks(&mut self, i: u32, slot: u32, blocks: BlockMask, data: Payload, out: &mut Vec<Effect>) {
+    fn write_blocks(&mut self, i: OpId, slot: u32, blocks: BlockMask, data: Payload, out: &mut Vec<Effect>) {
         mask_runs(blocks, |first, count| {
             self.write_data(
                 i,
@@ -129,7 +129,7 @@ impl Store {
     }
 
     /// Releases a slot that was taken for a refused change, unless another change waits to use it.
-    pub(super) fn undo_slot(&mut self, i: u32, frame: u32, slot: u32) {
+    pub(super) fn undo_slot(&mut self, i: OpId, frame: u32, slot: u32) {
         if self.record(frame, slot) == Record::Free {
             self.give_back(i, slot);
         }

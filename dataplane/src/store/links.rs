@@ -8,6 +8,7 @@
 
 use super::codec::{ExtentRecord, Record};
 use super::entries::ENTRY_MAX;
+use super::ops::OpId;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;
@@ -16,7 +17,7 @@ use crate::replica::ChunkRef;
 impl Store {
     /// Links the record beneath the operation's to `above`, once for each operation. Returns false if the operation was
     /// parked or has ended.
-    pub(super) fn link(&mut self, i: u32, chunk: &ChunkRef, above: Version, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn link(&mut self, i: OpId, chunk: &ChunkRef, above: Version, out: &mut Vec<Effect>) -> bool {
         let (place, extent, epoch) = (self.ops[i].place, self.ops[i].extent, self.ops[i].epoch);
         let state = &self.tables.chunks[place as usize];
         let below = state.uppers.below(extent, epoch);

@@ -4,7 +4,7 @@
 //! region can pass for a torn write. So only those regions are marked ahead whose records, if any, a snapshot has frozen.
 
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::tables::ABSENT;
 use super::{Effect, Store};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
@@ -16,7 +16,7 @@ const TOGETHER: usize = 8;
 impl Store {
     /// Counts an operation as a writer of its chunk, once.
     #[inline(always)]
-    pub(super) fn count_writer(&mut self, i: u32, version: Version) {
+    pub(super) fn count_writer(&mut self, i: OpId, version: Version) {
         let op = &mut self.ops[i];
         if !std::mem::replace(&mut op.writing, true) {
             let chunk = &mut self.tables.chunks[op.place as usize];
@@ -28,7 +28,7 @@ impl Store {
 
     /// Marks a region dirty. Returns whether that is durable; otherwise the operation is parked.
     #[cold]
-    pub(super) fn mark_region(&mut self, i: u32, region: usize, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn mark_region(&mut self, i: OpId, region: usize, out: &mut Vec<Effect>) -> bool {
         let (place, is_upgraded) = (self.ops[i].place, self.is_upgraded());
         let chunk = &mut self.tables.chunks[place as usize];
         if chunk.entry.dirty >> region & 1 == 0 {
@@ -46,7 +46,7 @@ impl Store {
     }
 
     /// The regions to mark with that of an operation, if it continues a sequential write.
-    fn regions_ahead(&self, i: u32, region: usize) -> u64 {
+    fn regions_ahead(&self, i: OpId, region: usize) -> u64 {
         let op = &self.ops[i];
         let epoch = match op.request {
             Some(Request::Write { epoch, .. }) => epoch,

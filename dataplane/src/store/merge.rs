@@ -7,7 +7,7 @@
 
 use super::codec::{ExtentRecord, FORMAT_MERGES, RECORDS_PER_PAGE, Record};
 use super::entries::{Entry, looks_like_header};
-use super::ops::Wipe;
+use super::ops::{OpId, Wipe};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::checksum::{self, Crc};
@@ -27,7 +27,7 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_merge(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_merge(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Merge {
             chunk,
             extent,
@@ -146,7 +146,7 @@ impl Store {
 
     /// The frames of the records of two slots. Returns `None` and parks the operation unless both are loaded. One merge at a time pins
     /// its pages, or loading the second could evict the first for ever.
-    fn find_both_pages(&mut self, i: u32, slots: [u32; 2], out: &mut Vec<Effect>) -> Option<[u32; 2]> {
+    fn find_both_pages(&mut self, i: OpId, slots: [u32; 2], out: &mut Vec<Effect>) -> Option<[u32; 2]> {
         let pages = slots.map(|slot| slot / RECORDS_PER_PAGE as u32);
         if pages.iter().any(|&page| self.cache.peek_loaded(page).is_none()) && !self.cache.pin(i, pages) {
             self.ops.await_journal(i);

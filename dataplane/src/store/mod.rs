@@ -97,7 +97,7 @@ use layout::Layout;
 use log::Log;
 use loss_mark::Marker;
 pub use open::{OpenError, OpenOptions, OpenReport};
-use ops::Ops;
+use ops::{OpId, Ops};
 pub use position::Position;
 use raise::Raise;
 pub(crate) use reserve::Reserve;
@@ -344,7 +344,7 @@ impl Store {
 
     /// Starts an operation, or resumes it after a wait.
     #[inline(always)]
-    fn advance(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn advance(&mut self, i: OpId, out: &mut Vec<Effect>) {
         match self.ops[i].request {
             Some(Request::Write { .. }) => self.begin_write(i, out),
             Some(Request::Read { .. }) => self.begin_read(i, out),
@@ -353,7 +353,7 @@ impl Store {
     }
 
     #[inline(never)]
-    fn advance_rare(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn advance_rare(&mut self, i: OpId, out: &mut Vec<Effect>) {
         // Match in place to avoid copying the large request. Each step extracts the fields that it needs.
         match self.ops[i].request {
             None => self.advance_free(i, out),
@@ -381,7 +381,7 @@ impl Store {
 
     /// Ends an operation with its answer.
     #[inline]
-    fn end(&mut self, i: u32, reply: Reply, out: &mut Vec<Effect>) {
+    fn end(&mut self, i: OpId, reply: Reply, out: &mut Vec<Effect>) {
         let op = &mut self.ops[i];
         if op.request.is_some() && op.step != ops::Step::Carried {
             out.push(Effect::Reply {
@@ -401,7 +401,7 @@ impl Store {
     }
 
     #[cold]
-    fn refuse(&mut self, i: u32, status: Status, out: &mut Vec<Effect>) {
+    fn refuse(&mut self, i: OpId, status: Status, out: &mut Vec<Effect>) {
         self.counters.refused += 1;
         self.end(i, Reply::Refused(status), out);
     }
@@ -483,13 +483,11 @@ impl Store {
         self.forget_raise();
         self.thin.iter_mut().for_each(Thin::forget_waiting);
         // The device may use the memory of a request until its I/O has ended: such requests are answered then.
-        let mut i = 0;
-        while i < ops::OPS_MAX as u32 {
+        for i in OpId::all() {
             if self.ops.is_used(i) && self.ops[i].ios == 0 {
                 self.end(i, Reply::Refused(Status::DiskFailed), out);
                 self.ops.forget_waiting();
             }
-            i += 1;
         }
         while let Some((tag, ..)) = self.backlog.pop_front() {
             out.push(refused(tag, Status::DiskFailed));

@@ -18,10 +18,24 @@ pub(super) const OPS_MAX: usize = 2048;
 pub(super) const FREES_MAX: usize = 32;
 /// Most frees at a time if they zero nothing. They leave half as many operations to requests.
 pub(super) const QUICK_FREES_MAX: usize = 1024;
-/// No operation.
+/// No place, slot or page.
 pub(super) const NIL: u32 = u32::MAX;
 
 const BUCKETS: usize = 4096;
+
+/// The place of an operation in [`Ops`]. The token of an I/O carries the number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct OpId(pub(super) u32);
+
+impl OpId {
+    /// The end of a list of operations.
+    pub(super) const NONE: OpId = OpId(u32::MAX);
+
+    /// All places, in use or not.
+    pub(super) fn all() -> impl DoubleEndedIterator<Item = OpId> {
+        (0..OPS_MAX as u32).map(OpId)
+    }
+}
 
 /// The current step of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,9 +147,9 @@ pub(super) struct Op {
     pub(super) digest: Option<Box<[ExtentDigest; 16]>>,
     pub(super) summing: Option<Box<super::summary::Summing>>,
     pub(super) failed: Option<Status>,
-    before: u32,
-    after: u32,
-    link: u32,
+    before: OpId,
+    after: OpId,
+    link: OpId,
     used: bool,
 }
 
@@ -168,20 +182,23 @@ impl Op {
 /// A first-in first-out list of operations.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct List {
-    head: u32,
-    tail: u32,
+    head: OpId,
+    tail: OpId,
 }
 
 impl List {
-    pub(super) const EMPTY: List = List { head: NIL, tail: NIL };
+    pub(super) const EMPTY: List = List {
+        head: OpId::NONE,
+        tail: OpId::NONE,
+    };
 
     /// The operation that has waited longest.
-    pub(super) fn first(&self) -> Option<u32> {
-        (self.head != NIL).then_some(self.head)
+    pub(super) fn first(&self) -> Option<OpId> {
+        (self.head != OpId::NONE).then_some(self.head)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.head == NIL
+        self.head == OpId::NONE
     }
 }
 
@@ -189,7 +206,7 @@ impl List {
 #[derive(Debug)]
 pub(super) struct Ops {
     all: Vec<Op>,
-    free: Vec<u32>,
+    free: Vec<OpId>,
     buckets: Vec<List>,
     frees: usize,
     /// Operations that are ready to resume.
@@ -204,18 +221,18 @@ pub(super) struct Ops {
     pub(super) is_held_up: bool,
 }
 
-impl std::ops::Index<u32> for Ops {
+impl std::ops::Index<OpId> for Ops {
     type Output = Op;
     #[inline]
-    fn index(&self, i: u32) -> &Op {
-        &self.all[i as usize]
+    fn index(&self, i: OpId) -> &Op {
+        &self.all[i.0 as usize]
     }
 }
 
-impl std::ops::IndexMut<u32> for Ops {
+impl std::ops::IndexMut<OpId> for Ops {
     #[inline]
-    fn index_mut(&mut self, i: u32) -> &mut Op {
-        &mut self.all[i as usize]
+    fn index_mut(&mut self, i: OpId) -> &mut Op {
+        &mut self.all[i.0 as usize]
     }
 }
 
@@ -270,14 +287,14 @@ impl Ops {
             digest: None,
             summing: None,
             failed: None,
-            before: NIL,
-            after: NIL,
-            link: NIL,
+            before: OpId::NONE,
+            after: OpId::NONE,
+            link: OpId::NONE,
             used: false,
         };
         Ops {
             all: (0..OPS_MAX).map(|_| empty()).collect(),
-            free: (0..OPS_MAX as u32).rev().collect(),
+            free: OpId::all().rev().collect(),
             buckets: vec![List::EMPTY; BUCKETS],
             frees: 0,
             ready: List::EMPTY,
@@ -290,7 +307,7 @@ impl Ops {
 
     /// Allocates an operation for a request. Returns `None` if all are in use.
     #[inline]
-    pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<u32> {
+    pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<OpId> {
         if self.free.len() <= FREES_MAX.saturating_sub(self.frees) {
             return None;
         }
@@ -301,7 +318,7 @@ impl Ops {
     }
 
     /// Takes an operation for the freeing of an extent.
-    pub(super) fn take_free(&mut self, is_quick: bool) -> Option<u32> {
+    pub(super) fn take_free(&mut self, is_quick: bool) -> Option<OpId> {
         let has_spare = self.frees < QUICK_FREES_MAX && self.free.len() > QUICK_FREES_MAX / 2;
         if self.frees >= FREES_MAX && !(is_quick && has_spare) {
             return None;
@@ -315,7 +332,7 @@ impl Ops {
     }
 
     #[inline]
-    fn fill(&mut self, i: u32, tag: u64, header: &Header) {
+    fn fill(&mut self, i: OpId, tag: u64, header: &Header) {
         let op = &mut self[i];
         op.tag = tag;
         op.header = *header;
@@ -335,13 +352,13 @@ impl Ops {
         (op.cursor, op.early, op.reclaim) = (0, Early::No, Reclaim::No);
         op.in_doubt = false;
         op.failed = None;
-        op.link = NIL;
+        op.link = OpId::NONE;
         op.used = true;
     }
 
     /// Returns a finished operation to the slab.
     #[inline]
-    pub(super) fn give(&mut self, i: u32) {
+    pub(super) fn give(&mut self, i: OpId) {
         let op = &mut self[i];
         assert!(op.used && op.ios == 0 && !op.bucketed);
         op.used = false;
@@ -363,7 +380,7 @@ impl Ops {
     }
 
     /// Whether slab entry `i` is in use.
-    pub(super) fn is_used(&self, i: u32) -> bool {
+    pub(super) fn is_used(&self, i: OpId) -> bool {
         self[i].used
     }
 
@@ -371,7 +388,7 @@ impl Ops {
     #[inline]
     pub(super) fn order(
         &mut self,
-        i: u32,
+        i: OpId,
         place: u32,
         extent: u16,
         mask: BlockMask,
@@ -381,8 +398,8 @@ impl Ops {
         let tail = self.buckets[b].tail;
         let op = &mut self[i];
         (op.place, op.extent, op.mask, op.exclusive) = (place, extent, mask, exclusive);
-        (op.before, op.after, op.bucketed) = (tail, NIL, true);
-        if tail == NIL {
+        (op.before, op.after, op.bucketed) = (tail, OpId::NONE, true);
+        if tail == OpId::NONE {
             self.buckets[b] = List { head: i, tail: i };
             return true;
         }
@@ -393,11 +410,11 @@ impl Ops {
 
     /// Whether the operation conflicts with an earlier one in its bucket.
     #[inline]
-    pub(super) fn blocked(&mut self, i: u32) -> bool {
-        let op = &self.all[i as usize];
+    pub(super) fn blocked(&mut self, i: OpId) -> bool {
+        let op = &self.all[i.0 as usize];
         let mut at = op.before;
-        while at != NIL {
-            let other = &self.all[at as usize];
+        while at != OpId::NONE {
+            let other = &self.all[at.0 as usize];
             if other.place == op.place && other.extent == op.extent {
                 let overlaps = other.mask & op.mask != 0 && (other.exclusive || op.exclusive);
                 if other.step != Step::Carried {
@@ -417,16 +434,18 @@ impl Ops {
     /// Whether a carried change of the extent is not released.
     pub(super) fn is_carrying(&self, place: u32, extent: u16) -> bool {
         let mut at = self.buckets[bucket(place, extent)].head;
-        while at != NIL && (self[at].copy == NIL || (self[at].place, self[at].extent) != (place, extent)) {
+        while at != OpId::NONE
+            && (self[at].copy == NIL || (self[at].place, self[at].extent) != (place, extent))
+        {
             at = self[at].after;
         }
-        at != NIL
+        at != OpId::NONE
     }
 
-    /// The last carried write of an operation's extent that came before it; [`NIL`] if there is none.
-    pub(super) fn carrier_before(&self, i: u32) -> u32 {
+    /// The last carried write of an operation's extent that came before it; [`OpId::NONE`] if there is none.
+    pub(super) fn carrier_before(&self, i: OpId) -> OpId {
         let (op, mut at) = (&self[i], self[i].before);
-        while at != NIL
+        while at != OpId::NONE
             && (self[at].copy == NIL || (self[at].place, self[at].extent) != (op.place, op.extent))
         {
             at = self[at].before;
@@ -438,7 +457,7 @@ impl Ops {
     #[inline]
     pub(super) fn blocks_of(&self, place: u32, extent: u16, counts: impl Fn(&Op) -> bool) -> BlockMask {
         let (mut at, mut blocks) = (self.buckets[bucket(place, extent)].head, 0);
-        while at != NIL {
+        while at != OpId::NONE {
             let op = &self[at];
             if (op.place, op.extent) == (place, extent) && counts(op) {
                 blocks |= op.mask;
@@ -455,12 +474,12 @@ impl Ops {
     }
 
     /// The blocks of an operation's extent that are being written.
-    pub(super) fn being_written(&self, i: u32) -> BlockMask {
+    pub(super) fn being_written(&self, i: OpId) -> BlockMask {
         self.blocks_of(self[i].place, self[i].extent, |op| op.exclusive && op.ios > 0)
     }
 
     /// The blocks that carried writes of an operation's extent are writing to a slot.
-    pub(super) fn being_written_to(&self, i: u32, slot: u32) -> BlockMask {
+    pub(super) fn being_written_to(&self, i: OpId, slot: u32) -> BlockMask {
         self.blocks_of(self[i].place, self[i].extent, |op| {
             op.copy != NIL && op.slot == slot && op.ios > 0
         })
@@ -468,19 +487,19 @@ impl Ops {
 
     /// Removes an operation from its bucket, and wakes the operations that this unblocks.
     #[inline]
-    pub(super) fn leave(&mut self, i: u32) {
+    pub(super) fn leave(&mut self, i: OpId) {
         let op = &mut self[i];
         if !op.bucketed {
             return;
         }
         op.bucketed = false;
         let (before, after, b) = (op.before, op.after, bucket(op.place, op.extent));
-        if before == NIL {
+        if before == OpId::NONE {
             self.buckets[b].head = after;
         } else {
             self[before].after = after;
         }
-        if after == NIL {
+        if after == OpId::NONE {
             self.buckets[b].tail = before;
         } else {
             self[after].before = before;
@@ -490,9 +509,9 @@ impl Ops {
 
     /// Wakes the later operations of an operation's bucket that are not blocked any more.
     #[inline]
-    pub(super) fn wake_after(&mut self, i: u32) {
+    pub(super) fn wake_after(&mut self, i: OpId) {
         let mut at = self[i].after;
-        while at != NIL {
+        while at != OpId::NONE {
             if self[at].step == Step::Ordered && !self.blocked(at) {
                 self[at].step = Step::Begin;
                 self.wake(at);
@@ -503,9 +522,9 @@ impl Ops {
 
     /// Appends an operation to a list. It must not be in another list.
     #[inline]
-    pub(super) fn push(&mut self, list: &mut List, i: u32) {
-        self[i].link = NIL;
-        if list.head == NIL {
+    pub(super) fn push(&mut self, list: &mut List, i: OpId) {
+        self[i].link = OpId::NONE;
+        if list.head == OpId::NONE {
             list.head = i;
         } else {
             let tail = list.tail;
@@ -516,14 +535,14 @@ impl Ops {
 
     /// Removes the first operation from a list.
     #[inline]
-    pub(super) fn pop(&mut self, list: &mut List) -> Option<u32> {
+    pub(super) fn pop(&mut self, list: &mut List) -> Option<OpId> {
         let i = list.head;
-        if i == NIL {
+        if i == OpId::NONE {
             return None;
         }
         list.head = self[i].link;
-        if list.head == NIL {
-            list.tail = NIL;
+        if list.head == OpId::NONE {
+            list.tail = OpId::NONE;
         }
         Some(i)
     }
@@ -531,10 +550,10 @@ impl Ops {
     /// Appends one list to another.
     #[inline]
     pub(super) fn append(&mut self, to: &mut List, from: &mut List) {
-        if from.head == NIL {
+        if from.head == OpId::NONE {
             return;
         }
-        if to.head == NIL {
+        if to.head == OpId::NONE {
             *to = *from;
         } else {
             let tail = to.tail;
@@ -546,7 +565,7 @@ impl Ops {
 
     /// Marks an operation as ready. It must not be in another list.
     #[inline]
-    pub(super) fn wake(&mut self, i: u32) {
+    pub(super) fn wake(&mut self, i: OpId) {
         let mut ready = self.ready;
         self.push(&mut ready, i);
         self.ready = ready;
@@ -567,7 +586,7 @@ impl Ops {
 
     /// Takes the next ready operation.
     #[inline]
-    pub(super) fn next_ready(&mut self) -> Option<u32> {
+    pub(super) fn next_ready(&mut self) -> Option<OpId> {
         let mut ready = self.ready;
         let next = self.pop(&mut ready);
         self.ready = ready;
@@ -575,7 +594,7 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::journal_moved`].
-    pub(super) fn await_journal(&mut self, i: u32) {
+    pub(super) fn await_journal(&mut self, i: OpId) {
         let mut list = self.awaiting_journal;
         self.push(&mut list, i);
         self.awaiting_journal = list;
@@ -589,7 +608,7 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::frame_freed`].
-    pub(super) fn await_frame(&mut self, i: u32) {
+    pub(super) fn await_frame(&mut self, i: OpId) {
         let mut list = self.awaiting_frame;
         self.push(&mut list, i);
         self.awaiting_frame = list;
@@ -619,7 +638,7 @@ impl Ops {
     }
 
     /// Makes a journaled seal wait for all current operations of its volume that have an older generation.
-    pub(super) fn begin_seal(&mut self, i: u32) {
+    pub(super) fn begin_seal(&mut self, i: OpId) {
         let header = self[i].header;
         let is_older = |op: &&Op| {
             op.used
@@ -634,7 +653,7 @@ impl Ops {
 
     /// Notifies the seals that wait for an operation which is about to end.
     #[inline]
-    pub(super) fn tell_seals(&mut self, ended: u32) {
+    pub(super) fn tell_seals(&mut self, ended: OpId) {
         if self.seals > 0 {
             self.count_down_seals(ended);
             self.seals -= usize::from(self[ended].sealing);
@@ -642,12 +661,12 @@ impl Ops {
     }
 
     #[cold]
-    fn count_down_seals(&mut self, ended: u32) {
+    fn count_down_seals(&mut self, ended: OpId) {
         let header = self[ended].header;
         if !self[ended].is_owners() {
             return;
         }
-        for i in 0..OPS_MAX as u32 {
+        for i in OpId::all() {
             let op = &mut self[i];
             let waits = op.used
                 && op.older > 0

@@ -5,13 +5,13 @@
 
 use super::codec::Record;
 use super::entries::ENTRY_MAX;
-use super::ops::{Reclaim, Step};
+use super::ops::{OpId, Reclaim, Step};
 use super::{Effect, Failure, Store};
 
 impl Store {
     /// Begins to free a quarantined slot for an operation that has found none. Returns false if it has to be refused.
     #[cold]
-    pub(super) fn begin_reclaiming(&mut self, i: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn begin_reclaiming(&mut self, i: OpId, out: &mut Vec<Effect>) -> bool {
         let may_replace = self.may_replace_lost_record(i);
         let Some(slot) = self.quarantined.pop_if(|_| may_replace) else {
             return false;
@@ -24,7 +24,7 @@ impl Store {
     }
 
     /// Removes the quarantine record, once the slot's zeros are durable.
-    pub(super) fn journal_reclaiming(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn journal_reclaiming(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let (place, slot) = (self.ops[i].place, self.ops[i].slot);
         let Some(frame) = self.find_page(i, slot, out) else {
             return;
@@ -42,7 +42,7 @@ impl Store {
     }
 
     /// Begins the install again, once the free is durable.
-    pub(super) fn reclaimed(&mut self, i: u32) {
+    pub(super) fn reclaimed(&mut self, i: OpId) {
         self.tables.chunks[self.ops[i].place as usize].freeing -= 1;
         self.background.wake();
         (self.ops[i].step, self.ops[i].reclaim) = (Step::Begin, Reclaim::Done);

@@ -5,6 +5,7 @@
 //! superblock still has the old format, no new record was written, and all begins again.
 
 use super::codec::{FORMAT_STAMPS, Superblock};
+use super::ops::OpId;
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::BLOCK;
@@ -50,7 +51,7 @@ impl Store {
 
     /// Whether the disk has this format or a later one. If not, parks the operation until it has.
     #[inline]
-    pub(super) fn has_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn has_format(&mut self, i: OpId, format: u32, out: &mut Vec<Effect>) -> bool {
         let has = self.layout.superblock.format >= format;
         if !has {
             self.await_format(i, format, out);
@@ -59,7 +60,7 @@ impl Store {
     }
 
     #[cold]
-    fn await_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) {
+    fn await_format(&mut self, i: OpId, format: u32, out: &mut Vec<Effect>) {
         self.ops.await_journal(i);
         if !self.raise.is_writing() {
             self.raise.format = format;

@@ -1,6 +1,6 @@
 //! Reading blocks: the record says which blocks have data, and their checksums.
 
-use super::ops::{Early, Step};
+use super::ops::{Early, OpId, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};
@@ -11,7 +11,7 @@ use crate::replica::{ExtentImage, Reply, Request, Status, View};
 
 impl Store {
     #[inline(never)]
-    pub(super) fn begin_read(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_read(&mut self, i: OpId, out: &mut Vec<Effect>) {
         if self.ops[i].early == Early::Reading {
             self.ops[i].early = Early::Awaited;
             return;
@@ -64,7 +64,7 @@ impl Store {
 
     /// Reads blocks of a slot into their places in the request's memory.
     #[inline]
-    pub(super) fn read_blocks(&mut self, i: u32, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
+    pub(super) fn read_blocks(&mut self, i: OpId, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
         let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
             unreachable!()
         };
@@ -80,7 +80,7 @@ impl Store {
         mask_runs(valid, |first, count| {
             self.ops[i].ios += 1;
             out.push(Effect::Io {
-                token: token(Kind::Data, 0, first, count, i),
+                token: token(Kind::Data, 0, first, count, i.0),
                 io: Io::Read {
                     offset: self.layout.block_at(slot, first),
                     len: u32::from(count) * BLOCK as u32,
@@ -95,7 +95,7 @@ impl Store {
     #[inline]
     pub(super) fn read_completed(
         &mut self,
-        i: u32,
+        i: OpId,
         first: u8,
         count: u8,
         completion: &Completion,
@@ -139,7 +139,7 @@ impl Store {
     }
 
     #[inline]
-    pub(super) fn end_read(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn end_read(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let op = &self.ops[i];
         let reply = Reply::Read {
             holes: op.holes,

@@ -2,7 +2,7 @@
 //!
 //! The data counts only where the record turns out to have it, with the same CRC-32U. All other blocks are read as usual.
 
-use super::ops::Early;
+use super::ops::{Early, OpId};
 use super::{Effect, Kind, Store, token};
 use crate::disk::{Completion, Io};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask};
@@ -11,7 +11,7 @@ use crate::replica::Request;
 impl Store {
     /// Reads all blocks of a request that waits for its first record.
     #[cold]
-    pub(super) fn read_early(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) {
+    pub(super) fn read_early(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) {
         let op = &self.ops[i];
         let Some(Request::Read { span, data, .. }) = op.request else {
             unreachable!()
@@ -26,7 +26,7 @@ impl Store {
         let op = &mut self.ops[i];
         (op.early, op.slot, op.ios) = (Early::Reading, slot, op.ios + 1);
         out.push(Effect::Io {
-            token: token(Kind::Early, 0, span.first, span.count, i),
+            token: token(Kind::Early, 0, span.first, span.count, i.0),
             io: Io::Read {
                 offset: self.layout.block_at(slot, span.first),
                 len: u32::from(span.count) * BLOCK as u32,
@@ -37,7 +37,7 @@ impl Store {
     }
 
     #[cold]
-    pub(super) fn early_completed(&mut self, i: u32, first: u8, count: u8, completion: &Completion) {
+    pub(super) fn early_completed(&mut self, i: OpId, first: u8, count: u8, completion: &Completion) {
         if self.ops[i].early == Early::Awaited {
             self.ops.wake(i);
         }
@@ -51,7 +51,7 @@ impl Store {
 
     /// Those of the valid blocks of a slot that still have to be read.
     #[cold]
-    pub(super) fn take_early(&mut self, i: u32, slot: u32, mut valid: BlockMask) -> BlockMask {
+    pub(super) fn take_early(&mut self, i: OpId, slot: u32, mut valid: BlockMask) -> BlockMask {
         let op = &mut self.ops[i];
         op.early = Early::Over;
         for b in 0..BLOCKS_PER_EXTENT {

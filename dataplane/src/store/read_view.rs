@@ -3,7 +3,7 @@
 //! The read walks down the records, and may wait for a page at each. Its blocks are locked, so other changes of the extent
 //! can only add records that do not know them.
 
-use super::ops::{Early, Step};
+use super::ops::{Early, OpId, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::history::HEAD;
@@ -12,7 +12,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{Request, Status, View, is_scattered};
 
 impl Store {
-    pub(super) fn read_view(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn read_view(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Read { span, view, .. }) = self.ops[i].request else {
             unreachable!()
         };

@@ -4,7 +4,7 @@
 //! Writes that need a slot only because a snapshot keeps the old one stop earlier, so that other volumes can still grow.
 
 use super::Store;
-use super::ops::Reclaim;
+use super::ops::{OpId, Reclaim};
 use super::tables::ABSENT;
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::replica::{Cover, Request};
@@ -34,7 +34,7 @@ impl Reserve {
 
 impl Store {
     /// Whether the disk has no slot for an operation.
-    pub(super) fn is_full_for(&self, i: u32) -> bool {
+    pub(super) fn is_full_for(&self, i: OpId) -> bool {
         #[cfg(test)]
         if !self.windows.has_reserve {
             return self.windows.free() == 0;
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// Whether an operation is a guest's change of an extent that has a record from before a snapshot.
-    fn overwrites_snapshot(&self, i: u32) -> bool {
+    fn overwrites_snapshot(&self, i: OpId) -> bool {
         let op = &self.ops[i];
         let chunk = &self.tables.chunks[op.place as usize];
         matches!(op.request, Some(Request::Write { .. } | Request::Zero { .. }))
@@ -86,7 +86,7 @@ impl Store {
     }
 
     /// Whether an operation is an install in a suspect region. On the last replica, that region serves no request until it is done.
-    pub(super) fn may_replace_lost_record(&self, i: u32) -> bool {
+    pub(super) fn may_replace_lost_record(&self, i: OpId) -> bool {
         let op = &self.ops[i];
         matches!(op.request, Some(Request::Install { extent, .. }) if self.is_suspect(op.place, extent))
     }

@@ -7,14 +7,14 @@
 
 use super::codec::{ChunkState, FORMAT_STAMPS};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::{Effect, Store};
 use crate::ids::{Generation, Version, VolumeId};
 use crate::replica::{Age, Held, Reply, Request, Sealed, Status};
 use crate::stamp::Stamp;
 
 impl Store {
-    pub(super) fn begin_seal(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_seal(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let header = self.ops[i].header;
         if self.ops[i].step == Step::Under {
             return self.answer_seal(i, out);
@@ -54,7 +54,7 @@ impl Store {
     }
 
     /// The seal is durable: it is answered when all older operations have ended.
-    pub(super) fn seal_durable(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn seal_durable(&mut self, i: OpId, out: &mut Vec<Effect>) {
         if self.ops[i].older == 0 {
             self.answer_seal(i, out);
         } else {
@@ -62,7 +62,7 @@ impl Store {
         }
     }
 
-    fn answer_seal(&mut self, i: u32, out: &mut Vec<Effect>) {
+    fn answer_seal(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let volume = self.ops[i].header.volume;
         let place = self.tables.volume(volume);
         let mut sealed = Sealed {

@@ -1,7 +1,7 @@
 //! Settling a region in doubt, and giving up a region that has no good copy. Both change one region of a chunk.
 
 use super::entries::ENTRY_MAX;
-use super::ops::Step;
+use super::ops::{OpId, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version, mask_runs};
@@ -12,7 +12,7 @@ impl Store {
     /// hold data whose record was lost in a crash. Without zeroing, that data could reappear after the block was read
     /// as zeros: a later write makes the block valid, and another crash keeps that write's record but loses its data.
     #[cold]
-    pub(super) fn begin_settle(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_settle(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Settle { chunk, region }) = self.ops[i].request else {
             unreachable!()
         };
@@ -48,7 +48,7 @@ impl Store {
     }
 
     /// Locks one extent and zeroes the invalid blocks of one of its records. Returns false if the operation was parked or has ended.
-    fn zero_holes(&mut self, i: u32, chunk: &ChunkRef, extent: u16, out: &mut Vec<Effect>) -> bool {
+    fn zero_holes(&mut self, i: OpId, chunk: &ChunkRef, extent: u16, out: &mut Vec<Effect>) -> bool {
         let place = self.ops[i].place;
         if !self.ops[i].bucketed && !self.ops.order(i, place, extent, BlockMask::MAX, true) {
             self.ops[i].step = Step::Ordered;
@@ -78,7 +78,7 @@ impl Store {
     }
 
     /// Advances to the extent's next record, or unlocks the extent and advances to the next one.
-    fn settled_record(&mut self, i: u32) {
+    fn settled_record(&mut self, i: OpId) {
         let op = &mut self.ops[i];
         op.epoch = self.tables.chunks[op.place as usize]
             .uppers
@@ -90,7 +90,7 @@ impl Store {
     }
 
     /// Resumes a settle after the holes of an extent were zeroed.
-    pub(super) fn holes_zeroed(&mut self, i: u32) {
+    pub(super) fn holes_zeroed(&mut self, i: OpId) {
         self.settled_record(i);
         self.ops[i].step = Step::Begin;
         self.ops.wake(i);
@@ -98,7 +98,7 @@ impl Store {
 
     /// Missing blocks of the region count as lost from now on or, with `undo`, as zero again.
     #[cold]
-    pub(super) fn begin_give_up(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_give_up(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::GiveUp { chunk, region, undo }) = self.ops[i].request else {
             unreachable!()
         };
@@ -118,7 +118,7 @@ impl Store {
     }
 
     /// Journals the chunk's current entry. The operation ends when the journal block is written.
-    fn journal_change(&mut self, i: u32, place: u32) {
+    fn journal_change(&mut self, i: OpId, place: u32) {
         self.journal_chunk(place);
         self.ops[i].step = Step::Under;
         self.ops[i].journaling = true;

@@ -3,6 +3,7 @@
 //! Two replicas have the same hash where their digests would agree. A summary is not ordered with other operations: the owner
 //! ignores the regions that it has changed meanwhile.
 
+use super::ops::OpId;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::history::HEAD;
@@ -49,7 +50,7 @@ fn add(hash: &mut [u8; 32], extent: u16, epoch: Version, image: &ExtentImage) {
 }
 
 impl Store {
-    pub(super) fn go_on_summary(&mut self, i: u32, chunk: &ChunkRef, first: u8, out: &mut Vec<Effect>) {
+    pub(super) fn go_on_summary(&mut self, i: OpId, chunk: &ChunkRef, first: u8, out: &mut Vec<Effect>) {
         let place = self.ops[i].place;
         if !self.alive(place, chunk) {
             return self.refuse(i, Status::NoChunk, out);

@@ -9,7 +9,7 @@
 //! the disk was opened; to allocate a range again costs nothing.
 
 use super::codec::RECORDS_PER_PAGE;
-use super::ops::{List, OPS_MAX};
+use super::ops::{List, OPS_MAX, OpId};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{BlockIo, Io, IoError};
@@ -117,7 +117,7 @@ impl Store {
 
     /// Whether a slot has its space. If not, the operation waits for an allocation, and is refused if that fails.
     #[inline]
-    pub(super) fn has_space(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn has_space(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) -> bool {
         match &self.thin {
             Some(thin) if thin.has[(slot / RUN) as usize] >> (slot % RUN) & 1 == 0 => {
                 self.allocate(i, slot, out);
@@ -127,7 +127,7 @@ impl Store {
         }
     }
 
-    fn allocate(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) {
+    fn allocate(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) {
         let Some(thin) = &mut self.thin else { return };
         if let Some(allocation) = thin
             .allocations
@@ -218,7 +218,7 @@ impl Store {
     }
 
     /// Blocks of an extent were zeroed. If it was the whole extent, its space is deallocated.
-    pub(super) fn zeroed(&mut self, i: u32, blocks: u8) {
+    pub(super) fn zeroed(&mut self, i: OpId, blocks: u8) {
         if self.thin.is_none() || usize::from(blocks) < BLOCKS_PER_EXTENT {
             return;
         }

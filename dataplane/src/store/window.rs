@@ -17,7 +17,7 @@ mod erase;
 use self::erase::Eraser;
 use super::codec::{NO_WINDOW, WINDOWS};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::OPS_MAX;
+use super::ops::{OPS_MAX, OpId};
 use super::slots::{Slots, WINDOW};
 use super::tables::ABSENT;
 use super::{Effect, Store};
@@ -190,7 +190,7 @@ impl Windows {
 impl Store {
     /// Takes a slot from a window. The caller owns the slot until [`Windows::recorded`] or [`Store::give_back`].
     #[cold]
-    pub(super) fn take_slot(&mut self, i: u32, out: &mut Vec<Effect>) -> Taken {
+    pub(super) fn take_slot(&mut self, i: OpId, out: &mut Vec<Effect>) -> Taken {
         if self.is_full_for(i) {
             return Taken::Full;
         }
@@ -208,7 +208,7 @@ impl Store {
 
     /// Releases a slot that was taken but never written. Wakes operations that may be waiting for its window to be
     /// replaced.
-    pub(super) fn give_back(&mut self, i: u32, slot: u32) {
+    pub(super) fn give_back(&mut self, i: OpId, slot: u32) {
         let op = &self.ops[i];
         self.tables.chunks[op.place as usize].set_slot_at(op.extent, op.epoch, ABSENT, 0);
         self.windows.recorded(slot);

@@ -7,7 +7,7 @@
 
 use super::codec::{ExtentRecord, FORMAT_EPOCHS, FORMAT_LOG, RECORD, RECORDS_PER_PAGE, Record};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::{NIL, Step, Wipe};
+use super::ops::{NIL, OpId, Step, Wipe};
 use super::tables::{ABSENT, EMPTY};
 use super::thin::ZEROS;
 use super::window::Taken;
@@ -28,7 +28,7 @@ pub(super) enum Found<T> {
 
 impl Store {
     #[inline(never)]
-    pub(super) fn begin_write(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_write(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Write {
             span,
             version,
@@ -97,7 +97,7 @@ impl Store {
     }
 
     #[inline(never)]
-    pub(super) fn begin_zero(&mut self, i: u32, out: &mut Vec<Effect>) {
+    pub(super) fn begin_zero(&mut self, i: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Zero {
             span,
             version,
@@ -192,7 +192,7 @@ impl Store {
 
     /// Whether a write in place would wait: for its dirty mark, for carried writes, or for the marks of first writes.
     #[inline]
-    fn would_wait(&self, i: u32, slot: u32, record: &ExtentRecord) -> bool {
+    fn would_wait(&self, i: OpId, slot: u32, record: &ExtentRecord) -> bool {
         let op = &self.ops[i];
         let is_held = || self.ops.blocks_of(op.place, op.extent, |other| other.copy != NIL) & op.mask != 0;
         self.tables.chunks[op.place as usize].marked >> (usize::from(op.extent) / EXTENTS_PER_REGION) & 1 == 0
@@ -201,7 +201,7 @@ impl Store {
     }
 
     /// Links a new record to the next newer one.
-    pub(super) fn note_above(&self, i: u32, slot: u32, record: &mut ExtentRecord) {
+    pub(super) fn note_above(&self, i: OpId, slot: u32, record: &mut ExtentRecord) {
         if self.windows.is_taken(slot) {
             let uppers = &self.tables.chunks[self.ops[i].place as usize].uppers;
             record.above = uppers.above(record.extent, record.epoch);
@@ -213,7 +213,7 @@ impl Store {
     #[inline(always)]
     pub(super) fn prepare_change(
         &mut self,
-        i: u32,
+        i: OpId,
         chunk: &ChunkRef,
         extent: u16,
         create: bool,
@@ -288,7 +288,7 @@ impl Store {
 
     /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
     #[inline(always)]
-    pub(super) fn find_page(&mut self, i: u32, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
+    pub(super) fn find_page(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let page = slot / RECORDS_PER_PAGE as u32;
         match self.cache.find(page) {
             cache::Found::Here(frame) => return Some(frame),
@@ -300,7 +300,7 @@ impl Store {
 
     /// Parks the operation until a page is loaded, or until a frame is free for it. A page without records is not read.
     #[cold]
-    fn load_page(&mut self, i: u32, page: u32, out: &mut Vec<Effect>) -> Option<u32> {
+    fn load_page(&mut self, i: OpId, page: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let Some(frame) = self.cache.assign(page) else {
             self.ops.await_frame(i);
             return None;
@@ -361,7 +361,7 @@ impl Store {
 
     /// Changes a slot's record in memory and in the journal. The caller must have made room in the journal.
     #[inline(always)]
-    pub(super) fn change_record(&mut self, i: u32, frame: u32, slot: u32, record: Record) -> u64 {
+    pub(super) fn change_record(&mut self, i: OpId, frame: u32, slot: u32, record: Record) -> u64 {
         let (place, extent) = (self.ops[i].place, self.ops[i].extent);
         let at = slot as usize % RECORDS_PER_PAGE * RECORD;
         let was_free = super::codec::get_u16(self.arena.bytes(frame as usize, 1), at) == 0;
@@ -422,7 +422,7 @@ impl Store {
 
     /// The operation ends no sooner than its journal block has been written.
     #[inline]
-    pub(super) fn wait_journal(&mut self, i: u32) {
+    pub(super) fn wait_journal(&mut self, i: OpId) {
         self.ops[i].step = Step::Under;
         if planted::on(Bug::AckBeforeJournal) {
             return;
@@ -435,7 +435,7 @@ impl Store {
     #[inline]
     pub(super) fn write_data(
         &mut self,
-        i: u32,
+        i: OpId,
         slot: u32,
         first: u8,
         count: u8,
@@ -445,7 +445,7 @@ impl Store {
         self.ops[i].ios += 1;
         self.counters.data_writes += 1;
         out.push(Effect::Io {
-            token: token(Kind::Data, 0, first, count, i),
+            token: token(Kind::Data, 0, first, count, i.0),
             io: Io::Write {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,
@@ -455,10 +455,10 @@ impl Store {
     }
 
     /// Zeroes blocks of a slot.
-    pub(super) fn zero_data(&mut self, i: u32, slot: u32, first: u8, count: u8, out: &mut Vec<Effect>) {
+    pub(super) fn zero_data(&mut self, i: OpId, slot: u32, first: u8, count: u8, out: &mut Vec<Effect>) {
         self.ops[i].ios += 1;
         out.push(Effect::Io {
-            token: token(Kind::Data, ZEROS, first, count, i),
+            token: token(Kind::Data, ZEROS, first, count, i.0),
             io: Io::WriteZeroes {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,

@@ -25,6 +25,7 @@ use crate::config::{Slot, SlotState};
 use crate::ids::BootId;
 use crate::mirror::parts::chunk::ChangeKind;
 use crate::mirror::parts::disk::{Disk, Found};
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::tally::Tally;
 use crate::mirror::{Effect, Mirror, Phase};
@@ -64,7 +65,7 @@ impl Mirror {
         };
         let not_alone: Vec<_> = (0..lists.numbers()).map(not_alone).collect();
         for c in self.agenda.unprepared.iter() {
-            let number = lists.number(c as usize) as usize;
+            let number = lists.number(c.to_usize()) as usize;
             self.tally.exchange(before[number], after[number]);
             for &d in &not_alone[number] {
                 self.disks[usize::from(d)].alone -= 1;
@@ -79,7 +80,7 @@ impl Mirror {
         });
         self.draw_compares();
         self.prepare_some(self.limits.prepare);
-        for p in 0..self.pieces.len() {
+        for p in self.pieces.ids() {
             if self.pieces.is_used(p) && self.pieces[p].stage == Stage::Waiting {
                 let (c, region) = self.pieces[p].place();
                 self.recheck_region(c, region);
@@ -97,7 +98,7 @@ impl Mirror {
                 continue;
             }
             let suspect = disk.found.marked.iter().filter(|held| held.suspect);
-            unusual.extend(suspect.map(|held| held.chunk.key.chunk));
+            unusual.extend(suspect.map(|held| ChunkNo(held.chunk.key.chunk)));
             let missing = disk.replicas.without(&disk.found.held);
             unusual.extend(missing.filter(|&c| self.is_missed(c, disk)));
         }
@@ -107,8 +108,8 @@ impl Mirror {
     }
 
     /// For a replica that the disk does not hold: whether it existed before, as opposed to not being created yet.
-    fn is_missed(&self, c: u32, disk: &Disk) -> bool {
-        let list = &self.config.chunks[c as usize];
+    fn is_missed(&self, c: ChunkNo, disk: &Disk) -> bool {
+        let list = &self.config.chunks[c];
         let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
         let fresh = in_sync.clone().any(|slot| slot.boot == BootId::default());
         in_sync.any(|slot| slot.disk == disk.uuid && (!fresh || slot.boot != BootId::default()))

@@ -3,6 +3,7 @@
 use crate::config::{SLOTS_MAX, SlotState};
 use crate::mirror::parts::agenda::CREATING_MAX;
 use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault, slots};
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::set::ChunkSet;
 use crate::mirror::{Effect, Mirror, Phase};
@@ -14,7 +15,7 @@ const TIMELY_MAX: usize = 4096;
 impl Mirror {
     /// Marks a changed chunk as due. Unprepared chunks are skipped, because their preparation covers all changes.
     #[inline]
-    pub(in crate::mirror) fn touch(&mut self, c: u32) {
+    pub(in crate::mirror) fn touch(&mut self, c: ChunkNo) {
         if self.agenda.unprepared.contains(c) {
             return;
         }
@@ -62,22 +63,22 @@ impl Mirror {
         !self.agenda.due.is_empty() || self.agenda.creating < CREATING_MAX && !self.agenda.to_make.is_empty()
     }
 
-    fn next_due(&mut self) -> Option<u32> {
+    fn next_due(&mut self) -> Option<ChunkNo> {
         let next = self.agenda.due.pop();
         next.or_else(|| (self.agenda.creating < CREATING_MAX).then(|| self.agenda.to_make.pop())?)
     }
 
     /// Enters the chunk in the work lists that match its state.
-    fn note(&mut self, c: u32, out: &mut Vec<Effect>) {
+    fn note(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
         self.recount(c);
         for i in 0..SLOTS_MAX {
-            if self.chunks[c as usize].slots[i].used {
+            if self.chunks[c].slots[i].used {
                 self.see_to_flush(c, i, out);
                 let change = self.change_for(c, i);
                 self.set_change(c, i, change);
             }
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         for slot in chunk.slots.iter().filter(|slot| slot.used) {
             if slot.state == SlotState::Stale && slot.not_before > self.now {
                 self.agenda.later.insert((slot.not_before, c));
@@ -95,14 +96,14 @@ impl Mirror {
         if self.may_compare(c) {
             self.compares.chunks.insert(c);
         }
-        if !self.unreadable.is_empty() && self.chunks[c as usize].regions() == 0 {
+        if !self.unreadable.is_empty() && self.chunks[c].regions() == 0 {
             self.unreadable.retain(|&(chunk, _), _| chunk != c);
         }
     }
 
     /// Records which proposal the replica in the slot needs.
-    pub(super) fn set_change(&mut self, c: u32, i: usize, change: Option<ChangeKind>) {
-        let slot = &mut self.chunks[c as usize].slots[i];
+    pub(super) fn set_change(&mut self, c: ChunkNo, i: usize, change: Option<ChangeKind>) {
+        let slot = &mut self.chunks[c].slots[i];
         let (disk, old) = (slot.disk, std::mem::replace(&mut slot.change, change));
         if old == change {
             return;
@@ -121,8 +122,8 @@ impl Mirror {
     }
 
     /// Whether a request or proposal for the chunk was refused and should be retried.
-    pub(super) fn is_put_off(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    pub(super) fn is_put_off(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
         let mut slots = chunk.slots.iter().filter(|slot| slot.used);
         chunk.starved != 0
@@ -137,13 +138,13 @@ impl Mirror {
                 break;
             };
             self.agenda.put_off.remove(c);
-            self.agenda.put_off.go_to(c + 1);
+            self.agenda.put_off.go_to(c.next());
             self.load(c);
-            self.chunks[c as usize].starved &= self.resting_regions(c);
-            let none = self.chunks[c as usize].readable() == 0;
+            self.chunks[c].starved &= self.resting_regions(c);
+            let none = self.chunks[c].readable() == 0;
             // The chunk was never written and no disk had room for it. A disk may have room by now.
             let anew = none && self.is_fresh(c);
-            for slot in &mut self.chunks[c as usize].slots {
+            for slot in &mut self.chunks[c].slots {
                 slot.refused = false;
                 if anew && slot.lost != ReplicaFault::No {
                     slot.lost = ReplicaFault::Disk;
@@ -181,8 +182,8 @@ impl Mirror {
     }
 
     /// Derives the chunk's masks and counts from its slots after a change, and makes the chunk due.
-    pub(in crate::mirror) fn refresh(&mut self, c: u32) {
-        let chunk = &mut self.chunks[c as usize];
+    pub(in crate::mirror) fn refresh(&mut self, c: ChunkNo) {
+        let chunk = &mut self.chunks[c];
         chunk.derive(|d| self.disks[usize::from(d)].sealed);
         let readable = chunk.readable();
         let counts = chunk.in_sync | chunk.pending | chunk.active;
@@ -212,18 +213,18 @@ impl Mirror {
     }
 
     /// Trusts, prepares and creates the chunk's replicas as far as currently possible.
-    pub(in crate::mirror) fn advance(&mut self, c: u32, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c as usize];
+    pub(in crate::mirror) fn advance(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c];
         if chunk.in_sync & chunk.lost != 0 {
             self.accept(c, out);
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         if !chunk.ready && chunk.in_sync != 0 && chunk.in_sync & chunk.lost == 0 {
             self.prepare(c, out);
         }
         // A rebuild starts once the disk is sealed. The create request leaves an existing replica unchanged.
         for i in 0..SLOTS_MAX {
-            let slot = &self.chunks[c as usize].slots[i];
+            let slot = &self.chunks[c].slots[i];
             let begin = slot.used
                 && slot.state == SlotState::Rebuilding
                 && !slot.active
@@ -250,11 +251,11 @@ impl Mirror {
             self.try_to_serve(out);
         }
         let in_use = std::mem::take(&mut self.agenda.changed_in_use);
-        for p in 0..if in_use { self.pieces.len() } else { 0 } {
+        for p in self.pieces.ids().take_while(|_| in_use) {
             if self.pieces.is_used(p) {
                 if self.pieces[p].stage == Stage::Flushing {
                     let disk = self.pieces[p].flush_disk;
-                    let chunk = &self.chunks[self.pieces[p].chunk as usize];
+                    let chunk = &self.chunks[self.pieces[p].chunk];
                     let there =
                         slots(chunk.readable()).any(|slot| chunk.slots[usize::from(slot)].disk == disk);
                     // The replica was lost or replaced, so its flush no longer matters.

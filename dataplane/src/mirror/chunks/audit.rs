@@ -21,10 +21,10 @@ impl Mirror {
         #[cfg(test)]
         let looks = self.chunks.looks.get();
         let mut tally = Tally::default();
-        for c in 0..self.chunks.len() as u32 {
+        for c in self.chunks.ids() {
             if self.agenda.unprepared.contains(c) {
                 assert!(!self.chunks.is_loaded(c), "chunk {c} is loaded but unprepared");
-                tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[c as usize]));
+                tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[c]));
                 continue;
             }
             let given_back = !self.chunks.is_loaded(c);
@@ -41,9 +41,9 @@ impl Mirror {
             assert!(
                 idle,
                 "chunk {c} has work but was not due: {out:?}, {:?}",
-                self.chunks[c as usize]
+                self.chunks[c]
             );
-            let chunk = &self.chunks[c as usize];
+            let chunk = &self.chunks[c];
             for (i, slot) in chunk.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
                 let change = self.change_for(c, i);
                 let list = change.and_then(|change| self.agenda.changes.get(&(change, slot.disk)));
@@ -76,7 +76,7 @@ impl Mirror {
         }
         assert_eq!(tally, self.tally);
         let mut flushing = 0;
-        for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
+        for p in self.pieces.ids().filter(|&p| self.pieces.is_used(p)) {
             let piece = &self.pieces[p];
             if piece.stage == Stage::Flushing {
                 flushing += 1;

@@ -4,25 +4,26 @@ use crate::config::SlotState;
 use crate::ids::REGIONS_PER_CHUNK;
 use crate::mirror::parts::agenda::CREATING_MAX;
 use crate::mirror::parts::chunk::ReplicaFault;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
-    pub(super) fn create(&mut self, c: u32, i: usize, out: &mut Vec<Effect>) {
-        if self.chunks[c as usize].slots[i].creating {
+    pub(super) fn create(&mut self, c: ChunkNo, i: usize, out: &mut Vec<Effect>) {
+        if self.chunks[c].slots[i].creating {
             return;
         }
         // A chunk with waiting operations is exempt from the limit.
-        if self.agenda.creating >= CREATING_MAX && self.chunks[c as usize].pieces == 0 {
+        if self.agenda.creating >= CREATING_MAX && self.chunks[c].pieces == 0 {
             self.agenda.to_make.insert(c);
             return;
         }
-        self.chunks[c as usize].slots[i].creating = true;
+        self.chunks[c].slots[i].creating = true;
         self.agenda.creating += 1;
         // A clone may not know yet that this replica has lost its data.
-        let is_rebuilt = self.chunks[c as usize].slots[i].state == SlotState::Rebuilding;
+        let is_rebuilt = self.chunks[c].slots[i].state == SlotState::Rebuilding;
         let request = match is_rebuilt && self.config.history.has_clones {
             true => Request::CreateInDoubt(self.chunk_ref(c, i as u8)),
             false => Request::CreateChunk(self.chunk_ref(c, i as u8)),
@@ -43,7 +44,7 @@ impl Mirror {
             return false;
         };
         self.load(c);
-        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let there = &self.chunks[c].slots[usize::from(slot)];
         let awaited = there.creating && there.incarnation == pending.incarnation;
         if !awaited || !there.begins_lost || usize::from(lost) > REGIONS_PER_CHUNK {
             return false;
@@ -72,7 +73,7 @@ impl Mirror {
         else {
             return false;
         };
-        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let there = &self.chunks[c].slots[usize::from(slot)];
         let is_needed = self.coding.is_on
             && there.creating
             && there.incarnation == pending.incarnation
@@ -98,10 +99,17 @@ impl Mirror {
     }
 
     #[cold]
-    pub(in crate::mirror) fn created(&mut self, c: u32, slot: u8, incarnation: u32, done: bool, full: bool) {
+    pub(in crate::mirror) fn created(
+        &mut self,
+        c: ChunkNo,
+        slot: u8,
+        incarnation: u32,
+        done: bool,
+        full: bool,
+    ) {
         self.agenda.creating -= 1;
         self.load(c);
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         let there = &mut chunk.slots[usize::from(slot)];
         if !there.used || there.incarnation != incarnation || !there.creating {
             return;

@@ -3,6 +3,7 @@
 
 use crate::config::{SLOTS_MAX, SlotState, VolumeConfig};
 use crate::mirror::parts::chunk::{ReplicaFault, Slot};
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror};
@@ -18,8 +19,8 @@ impl Mirror {
         let there = self.chunks.len() as u32;
         let changed: Vec<u32> = config.chunks.differences(&self.config.chunks).collect();
         self.follow_stamp(&config, !changed.is_empty(), out);
-        for c in changed.into_iter().take_while(|&c| c < there) {
-            if let Some(slots) = config.chunks.get(c as usize) {
+        for c in changed.into_iter().take_while(|&c| c < there).map(ChunkNo) {
+            if let Some(slots) = config.chunks.get(c.to_usize()) {
                 if self.records_only(c, slots) {
                     continue;
                 }
@@ -40,12 +41,11 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    fn take_slots(&mut self, c: u32, slots: &[crate::config::Slot], out: &mut Vec<Effect>) {
-        let c_ = c as usize;
-        let there = self.chunks[c_].slots.iter();
+    fn take_slots(&mut self, c: ChunkNo, slots: &[crate::config::Slot], out: &mut Vec<Effect>) {
+        let there = self.chunks[c].slots.iter();
         let forgot = there.filter(|slot| slot.used && slot.lost_unflushed);
         let mut unflushed = forgot.map(|slot| slot.last_write).max().unwrap_or(0);
-        let chunk = &self.chunks[c_];
+        let chunk = &self.chunks[c];
         if self.reported_loss.is_some() && !chunk.served {
             // The lost writes may be those of an earlier owner whose guest is still running.
             let mut away = chunk
@@ -60,7 +60,7 @@ impl Mirror {
         let mut new = Vec::new();
         for slot in slots.iter().take(SLOTS_MAX) {
             let disk = self.disks.place(slot.disk);
-            let at = self.chunks[c_]
+            let at = self.chunks[c]
                 .slots
                 .iter()
                 .position(|there| there.used && there.disk == disk && there.incarnation == slot.incarnation);
@@ -74,10 +74,10 @@ impl Mirror {
         }
         let mut not_before = 0;
         for i in 0..SLOTS_MAX {
-            let there = self.chunks[c_].slots[i];
+            let there = self.chunks[c].slots[i];
             if there.used && kept >> i & 1 == 0 {
                 let had_to_move = there.lost.elsewhere() || there.not_before > self.now;
-                if had_to_move && (self.chunks[c_].unsettled != 0 || self.is_making_room()) {
+                if had_to_move && (self.chunks[c].unsettled != 0 || self.is_making_room()) {
                     not_before = self.now + SETTLING_MS;
                 }
                 // The disk's node frees a copy that the control state keeps, once its successor is in sync.
@@ -91,19 +91,19 @@ impl Mirror {
                     self.send_slot(c, i as u8, Purpose::Drop, request, out);
                 }
                 self.set_change(c, i, None);
-                self.chunks[c_].slots[i].used = false;
+                self.chunks[c].slots[i].used = false;
                 self.fail_tasks(c);
                 self.refresh(c);
-                let mut left = self.chunks[c_].slots.iter();
+                let mut left = self.chunks[c].slots.iter();
                 if !left.any(|slot| slot.used && slot.disk == there.disk) {
                     self.disks[usize::from(there.disk)].replicas.remove(c);
                 }
-                self.chunks[c_].slots[i] = Slot::default();
+                self.chunks[c].slots[i] = Slot::default();
                 self.forget_slot(c, i);
             }
         }
         for (disk, slot) in new {
-            let Some(i) = self.chunks[c_].slots.iter().position(|there| !there.used) else {
+            let Some(i) = self.chunks[c].slots.iter().position(|there| !there.used) else {
                 continue;
             };
             if slot.lost {
@@ -111,15 +111,15 @@ impl Mirror {
                 self.flushes.lose(unflushed);
                 self.note_records(c, u64::MAX);
             }
-            if slot.lost && std::mem::take(&mut self.chunks[c_].served) {
-                for p in 0..self.pieces.len() {
+            if slot.lost && std::mem::take(&mut self.chunks[c].served) {
+                for p in self.pieces.ids() {
                     let piece = &mut self.pieces[p];
                     // The replicas that could confirm these reads are gone, too.
                     piece.again |= piece.chunk == c && piece.stage == Stage::Confirming;
                 }
             }
             self.disks[usize::from(disk)].replicas.insert(c);
-            self.chunks[c_].slots[i] = Slot {
+            self.chunks[c].slots[i] = Slot {
                 not_before,
                 present: self.disks[usize::from(disk)]
                     .unassigned
@@ -131,8 +131,8 @@ impl Mirror {
         self.refresh(c);
     }
 
-    fn take_state(&mut self, c: u32, i: usize, new: &crate::config::Slot) {
-        let slot = &mut self.chunks[c as usize].slots[i];
+    fn take_state(&mut self, c: ChunkNo, i: usize, new: &crate::config::Slot) {
+        let slot = &mut self.chunks[c].slots[i];
         let old = slot.state;
         slot.recorded = new.boot;
         slot.state = new.state;

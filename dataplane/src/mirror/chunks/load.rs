@@ -13,6 +13,7 @@
 use crate::config::{Change, SLOTS_MAX, Slot as Committed, SlotState};
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::{ChangeKind, Chunk, ReplicaFault, Slot};
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::tally::Tally;
 
 /// Each tick checks one in `LOADED_PART` of the loaded chunks for idleness, and at least `LOADED_MIN`.
@@ -22,7 +23,7 @@ const LOADED_PART: u32 = 64;
 impl Mirror {
     /// Loads the chunk if necessary. Call this before using or changing a chunk.
     #[inline]
-    pub(in crate::mirror) fn load(&mut self, c: u32) {
+    pub(in crate::mirror) fn load(&mut self, c: ChunkNo) {
         if !self.chunks.is_loaded(c) {
             self.make(c);
         }
@@ -34,19 +35,19 @@ impl Mirror {
         if !self.is_active() {
             return;
         }
-        let mut from = 0;
+        let mut from = ChunkNo::FIRST;
         while let Some(c) = self.next_on(d, from) {
             if self.reported_loss.is_some() || !self.agenda.unprepared.contains(c) {
                 self.load(c);
             }
-            from = c + 1;
+            from = c.next();
         }
     }
 
     #[cold]
-    fn make(&mut self, c: u32) {
+    fn make(&mut self, c: ChunkNo) {
         let unprepared = self.agenda.unprepared.remove(c);
-        let list = &self.config.chunks[c as usize];
+        let list = &self.config.chunks[c];
         let mut chunk = Chunk {
             ready: !unprepared,
             served: !unprepared,
@@ -97,11 +98,11 @@ impl Mirror {
     }
 
     /// Drops the chunk from memory if it is idle.
-    pub(super) fn unload(&mut self, c: u32) {
+    pub(super) fn unload(&mut self, c: ChunkNo) {
         if !self.is_idle(c) {
             return;
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         if chunk.compare == 0 {
             self.compares.chunks.remove(c);
         } else {
@@ -112,8 +113,8 @@ impl Mirror {
     }
 
     /// Whether the chunk can be dropped without losing anything.
-    fn is_idle(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    fn is_idle(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         let regions = chunk.unsettled
             | chunk.busy()
             | chunk.check
@@ -162,8 +163,8 @@ impl Mirror {
 
     /// Follows a configuration that only records boots for an idle chunk, without loading it. Returns false
     /// if the chunk has to be loaded.
-    pub(super) fn records_only(&mut self, c: u32, new: &[Committed]) -> bool {
-        let old = &self.config.chunks[c as usize];
+    pub(super) fn records_only(&mut self, c: ChunkNo, new: &[Committed]) -> bool {
+        let old = &self.config.chunks[c];
         let but_boots = |slot: &Committed| (slot.disk, slot.state, slot.incarnation, slot.lost);
         let same = old.iter().map(but_boots).eq(new.iter().map(but_boots));
         if !same || self.chunks.is_loaded(c) || self.agenda.unprepared.contains(c) {
@@ -185,11 +186,11 @@ impl Mirror {
     }
 
     /// Whether the chunk is unloaded and the configuration already contains the proposed `MarkInSync`.
-    pub(super) fn is_recorded(&self, c: u32, change: &Change) -> bool {
+    pub(super) fn is_recorded(&self, c: ChunkNo, change: &Change) -> bool {
         let Change::MarkInSync { disk, boot, .. } = change else {
             return false;
         };
-        let mut list = self.config.chunks[c as usize].iter();
+        let mut list = self.config.chunks[c].iter();
         !self.chunks.is_loaded(c)
             && list.any(|slot| (slot.disk, slot.state, slot.boot) == (*disk, SlotState::InSync, *boot))
     }
@@ -207,15 +208,15 @@ impl Mirror {
             }
             rows.push((disks, self.tally_of(list)));
         }
-        for c in from..chunks.len() {
-            let number = chunks.number(c);
+        for c in self.chunks.ids().skip(from) {
+            let number = chunks.number(c.to_usize());
             let (disks, tally) = &rows[number as usize];
-            self.agenda.unprepared.insert(c as u32);
+            self.agenda.unprepared.insert(c);
             self.tally.exchange(Tally::default(), *tally);
             let mut away = false;
             for (&d, slot) in disks.iter().zip(chunks.list(number)) {
                 let disk = &mut self.disks[usize::from(d)];
-                disk.replicas.insert(c as u32);
+                disk.replicas.insert(c);
                 let in_sync = u32::from(slot.state == SlotState::InSync);
                 disk.counted += in_sync;
                 disk.faulty += in_sync;
@@ -223,7 +224,7 @@ impl Mirror {
                 away |= !disk.sealed;
             }
             if away && self.reported_loss.is_some() {
-                self.load(c as u32);
+                self.load(c);
             }
         }
     }

@@ -6,6 +6,7 @@
 use crate::config::{Change, Outcome, Proposal, SlotState};
 use crate::ids::BootId;
 use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault};
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::set::ChunkSet;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
@@ -79,16 +80,16 @@ impl Mirror {
         } else {
             CHANGE_MAX
         };
-        let mut chunks: Vec<u32> = list.iter().take(limit).collect();
+        let mut chunks: Vec<u32> = list.iter().take(limit).map(|c| c.0).collect();
         if change == ChangeKind::First
             && let Some(others) = self.agenda.changes.get(&(ChangeKind::Record, disk))
         {
-            chunks.extend(others.iter().take(limit - chunks.len()));
+            chunks.extend(others.iter().take(limit - chunks.len()).map(|c| c.0));
             chunks.sort_unstable();
         }
         if change == ChangeKind::Promote {
-            for &c in &chunks {
-                let slots = self.chunks[c as usize].slots.iter_mut();
+            for c in chunks.iter().copied().map(ChunkNo) {
+                let slots = self.chunks[c].slots.iter_mut();
                 for slot in slots.filter(|slot| slot.disk == disk && slot.change == Some(change)) {
                     slot.pending = true;
                 }
@@ -131,8 +132,8 @@ impl Mirror {
     }
 
     /// The proposal that the replica in the slot needs. `propose` decides whether the current phase allows it.
-    pub(super) fn change_for(&self, c: u32, i: usize) -> Option<ChangeKind> {
-        let chunk = &self.chunks[c as usize];
+    pub(super) fn change_for(&self, c: ChunkNo, i: usize) -> Option<ChangeKind> {
+        let chunk = &self.chunks[c];
         let slot = &chunk.slots[i];
         if !slot.used || slot.pending || slot.refused {
             return None;
@@ -170,8 +171,8 @@ impl Mirror {
     }
 
     /// Flushes a fully copied replica, which is a precondition of its promotion.
-    pub(super) fn see_to_flush(&mut self, c: u32, i: usize, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c as usize];
+    pub(super) fn see_to_flush(&mut self, c: ChunkNo, i: usize, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c];
         let slot = &chunk.slots[i];
         if !chunk.is_complete(i) || slot.pending || slot.refused {
             return;
@@ -181,7 +182,7 @@ impl Mirror {
             Some(want) => want,
             None => {
                 let want = self.flushes.seq();
-                self.chunks[c as usize].slots[i].flush_want = Some(want);
+                self.chunks[c].slots[i].flush_want = Some(want);
                 self.flush_disk(d, out);
                 want
             }
@@ -217,15 +218,15 @@ impl Mirror {
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
         };
         let disk = self.disks.place(uuid);
-        for &c in chunks {
-            if c as usize >= self.chunks.len() {
+        for c in chunks.iter().copied().map(ChunkNo) {
+            if c.to_usize() >= self.chunks.len() {
                 continue;
             }
             if self.is_recorded(c, &proposal.change) {
                 continue;
             }
             self.load(c);
-            let chunk = &mut self.chunks[c as usize];
+            let chunk = &mut self.chunks[c];
             for slot in chunk
                 .slots
                 .iter_mut()

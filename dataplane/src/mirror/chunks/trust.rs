@@ -16,18 +16,19 @@
 use crate::config::{Change, SLOTS_MAX, SlotState};
 use crate::ids::{BootId, REGIONS_PER_CHUNK};
 use crate::mirror::parts::chunk::{ReplicaFault, slots};
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 
 impl Mirror {
     /// Decides which lost replicas are trusted again.
-    pub(super) fn accept(&mut self, c: u32, out: &mut Vec<Effect>) {
+    pub(super) fn accept(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(c);
         if self.has_awaited_returned(c) {
-            self.lose_slots(c, self.chunks[c as usize].readable(), ReplicaFault::Disk);
+            self.lose_slots(c, self.chunks[c].readable(), ReplicaFault::Disk);
         }
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         let trusted = chunk.in_sync & !chunk.lost;
         let (mut back, mut kept, mut silent, mut clean) = (0u8, 0u8, 0u8, 0u8);
         let mut changed = false;
@@ -59,7 +60,7 @@ impl Mirror {
                     // The chunks of a proposal are sorted.
                     Change::MarkStale {
                         disk: uuid, chunks, ..
-                    } => *uuid == disk.uuid && chunks.binary_search(&c).is_ok(),
+                    } => *uuid == disk.uuid && chunks.binary_search(&c.0).is_ok(),
                     _ => false,
                 });
             let same = slot.boot == disk.boot || planted::on(Bug::OldBootIsSame);
@@ -93,7 +94,7 @@ impl Mirror {
                     sound => (sound, kept == 0),
                 };
                 // A replica whose promotion is undecided has everything, and may be in sync by now.
-                if !power_lost || self.chunks[c as usize].pending == 0 {
+                if !power_lost || self.chunks[c].pending == 0 {
                     self.choose(c, chosen, back, power_lost, out);
                     changed = true;
                 }
@@ -108,8 +109,8 @@ impl Mirror {
 
     /// Whether a replica that was waited for has returned in another boot, so that it can neither rejoin the trusted
     /// replicas nor be dropped. One that may have lost data counts only once the disks of all others are there, too.
-    fn has_awaited_returned(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    fn has_awaited_returned(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         let with_disk = |i: u8| {
             let slot = &chunk.slots[usize::from(i)];
             (slot, &self.disks[usize::from(slot.disk)])
@@ -142,13 +143,20 @@ impl Mirror {
     }
 
     /// Trusts the `chosen` subset of the returned replicas (`back`), for a chunk that has no trusted replica.
-    pub(super) fn choose(&mut self, c: u32, chosen: u8, back: u8, power_lost: bool, out: &mut Vec<Effect>) {
-        let served = self.chunks[c as usize].served;
+    pub(super) fn choose(
+        &mut self,
+        c: ChunkNo,
+        chosen: u8,
+        back: u8,
+        power_lost: bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let served = self.chunks[c].served;
         let fresh = self.is_fresh(c);
         let mut unflushed = false;
         let mut same = true;
         for i in 0..SLOTS_MAX {
-            let slot = &mut self.chunks[c as usize].slots[i];
+            let slot = &mut self.chunks[c].slots[i];
             // A replica that is not chosen may lack acknowledged writes of an earlier owner, until it is trusted.
             slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> i & 1 == 0;
             if back >> i & 1 == 0 {
@@ -174,7 +182,7 @@ impl Mirror {
             same &= slot.boot == disk.boot;
             (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
         if power_lost && unflushed && (served || self.reported_loss == Some(false)) {
             return self.end(Phase::Failed, out);
@@ -193,8 +201,8 @@ impl Mirror {
             // comparing.
             chunk.compare = !0;
         }
-        let pieces = if chunk.pieces == 0 { 0 } else { self.pieces.len() };
-        for p in 0..pieces {
+        let has_pieces = chunk.pieces > 0;
+        for p in self.pieces.ids().take_while(|_| has_pieces) {
             let piece = &mut self.pieces[p];
             let holds = !matches!(piece.stage, Stage::Waiting | Stage::Ready | Stage::Ended);
             if self.pieces.is_used(p) && self.pieces[p].chunk == c && holds {
@@ -209,8 +217,8 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    pub(super) fn is_fresh(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    pub(super) fn is_fresh(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         !chunk.served
             && chunk.slots.iter().any(|slot| {
                 slot.used && slot.state == SlotState::InSync && slot.recorded == BootId::default()
@@ -218,11 +226,11 @@ impl Mirror {
     }
 
     /// Creates the missing replicas of a new chunk, then marks the chunk ready. All in-sync replicas must be trusted.
-    pub(in crate::mirror) fn prepare(&mut self, c: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn prepare(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(c);
         let mut missing = false;
         for i in 0..SLOTS_MAX {
-            let slot = &self.chunks[c as usize].slots[i];
+            let slot = &self.chunks[c].slots[i];
             if slot.used && slot.state == SlotState::InSync && !slot.present {
                 self.create(c, i, out);
                 missing = true;
@@ -231,7 +239,7 @@ impl Mirror {
         if missing || fresh {
             return;
         }
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         chunk.ready = true;
         chunk.served = true;
         let mut regions = 0;

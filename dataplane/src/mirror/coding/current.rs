@@ -10,6 +10,7 @@ use super::reads::{DISPUTED, HEDGE_MS, WAITS};
 use crate::code::Group;
 use crate::config::Base;
 use crate::ids::{BLOCK, EXTENTS_PER_CHUNK, block_mask};
+use crate::mirror::parts::index::{Number, PieceId};
 use crate::mirror::parts::piece::Piece;
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
@@ -20,7 +21,7 @@ pub(super) struct CurrentExtents(Vec<Vec<u64>>);
 
 /// The word and the bit of a piece's extent.
 fn bit_of(piece: &Piece) -> (usize, u64) {
-    let extent = piece.chunk as usize * EXTENTS_PER_CHUNK + usize::from(piece.extent);
+    let extent = piece.chunk.to_usize() * EXTENTS_PER_CHUNK + usize::from(piece.extent);
     (extent / 64, 1 << (extent % 64))
 }
 
@@ -38,12 +39,12 @@ impl Mirror {
     }
 
     /// Whether a piece may read its column alone.
-    pub(super) fn is_current(&self, p: u32, (group, column): (Group, usize)) -> bool {
+    pub(super) fn is_current(&self, p: PieceId, (group, column): (Group, usize)) -> bool {
         let piece = &self.pieces[p];
         let ((c, region), (word, bit)) = (piece.place(), bit_of(piece));
         match piece.base() {
             _ if planted::on(Bug::OlderColumnRead) => true,
-            None => self.coding.groups[group].current[column] >> group.scheme.row(c, region) & 1 != 0,
+            None => self.coding.groups[group].current[column] >> group.scheme.row(c.0, region) & 1 != 0,
             Some(base) => self.coding.current.0[base]
                 .get(word)
                 .is_some_and(|word| word & bit != 0),
@@ -51,18 +52,18 @@ impl Mirror {
     }
 
     /// Has the row of a piece compared at once, unless that was done or it belongs to a base.
-    pub(super) fn compare_row(&mut self, p: u32, group: Group) {
+    pub(super) fn compare_row(&mut self, p: PieceId, group: Group) {
         let (c, region) = self.pieces[p].place();
         if self.pieces[p].base().is_none() {
-            self.coding.groups[group].read |= 1 << group.scheme.row(c, region);
+            self.coding.groups[group].read |= 1 << group.scheme.row(c.0, region);
             self.tend_later(group);
         }
     }
 
     /// Answers the piece of a cross-check if its column is confirmed. Otherwise asks further columns, or has the blocks decoded.
-    pub(super) fn cross_check(&mut self, n: usize, (p, group): (u32, Group), out: &mut Vec<Effect>) {
+    pub(super) fn cross_check(&mut self, n: usize, (p, group): (PieceId, Group), out: &mut Vec<Effect>) {
         let (_, first, count, to) = self.next_of_base(p);
-        let (column, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
+        let (column, _) = group.scheme.locate(self.pieces[p].chunk.0, self.pieces[p].extent);
         let whole = self.columns_of(p).whole_on(group, |_| true);
         let decoder = &self.coding.decoders.all[n];
         debug_assert_eq!(decoder.mode, Mode::CrossCheck);

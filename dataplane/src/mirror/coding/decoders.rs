@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use super::sheet::{SPARE, Sheet};
 use crate::code::{COLUMNS_MAX, ColumnMask, Group, those};
 use crate::ids::{BlockMask, Version};
+use crate::mirror::parts::index::PieceId;
 use crate::planted::{self, Bug};
 use crate::stripe;
 
@@ -54,7 +55,7 @@ pub(super) struct Decoder {
     /// A disk may have been opened again since it answered.
     pub(super) is_overtaken: bool,
     /// The piece, and the group that it reads. `None` once the piece has its answer.
-    pub(super) reader: Option<(u32, Group)>,
+    pub(super) reader: Option<(PieceId, Group)>,
     pub(super) sheet: Sheet,
     /// The columns that were asked, those whose requests are outstanding, and those that have answered.
     pub(super) asked: ColumnMask,
@@ -151,11 +152,11 @@ impl Decoder {
 pub(super) struct Decoders {
     pub(super) all: Vec<Decoder>,
     /// The pieces that have found none free since the last tick.
-    pub(super) waiting: VecDeque<u32>,
+    pub(super) waiting: VecDeque<PieceId>,
 }
 
 impl Decoders {
-    pub(super) fn take(&mut self, piece: u32, group: Group, mode: Mode, now: u64) -> Option<usize> {
+    pub(super) fn take(&mut self, piece: PieceId, group: Group, mode: Mode, now: u64) -> Option<usize> {
         if self.all.iter().filter(|decoder| decoder.reader.is_some()).count() == DECODERS_MAX / 2 {
             return None;
         }

@@ -122,18 +122,18 @@ impl State {
 pub(super) struct Groups {
     states: Vec<State>,
     /// Those to tend at the next ticks, and those to tend in a second.
-    pub(super) due: ChunkSet,
-    pub(super) paused: ChunkSet,
+    pub(super) due: ChunkSet<u32>,
+    pub(super) paused: ChunkSet<u32>,
     pub(super) resumed_at: u64,
     /// Those with rows to mend, by cause. Comparisons have a pace of their own.
-    pub(super) queues: [ChunkSet; Cause::Compare as usize],
-    pub(super) compares: Compares,
+    pub(super) queues: [ChunkSet<u32>; Cause::Compare as usize],
+    pub(super) compares: Compares<u32>,
     /// Those with a home whose state has to be proposed.
-    pub(super) changed: ChunkSet,
+    pub(super) changed: ChunkSet<u32>,
     /// Those that the sweep with this number waits for, and those that the hash pass waits for.
-    pub(super) unswept: ChunkSet,
+    pub(super) unswept: ChunkSet<u32>,
     pub(super) sweep: Option<u32>,
-    pub(super) unproved: ChunkSet,
+    pub(super) unproved: ChunkSet<u32>,
     /// For how long each kind of work has met damage in a row.
     pub(super) troubled: BTreeMap<(u32, u8, Trouble), Unreadable>,
     /// Where the search for the next group to sweep begins.

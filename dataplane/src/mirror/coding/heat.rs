@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::mirror::Backlog;
+use crate::mirror::parts::index::{ChunkNo, Table};
 use crate::mirror::parts::limits::{CROWDED, EXHAUSTED, RESERVED, SHORT_OF_SPACE};
 use crate::mirror::parts::set::{ChunkSet, Turns};
 use crate::mirror::parts::task::Errand;
@@ -42,15 +43,15 @@ struct Regions {
 
 #[derive(Debug, Default)]
 pub(super) struct Heat {
-    chunks: Vec<Regions>,
+    chunks: Table<ChunkNo, Regions>,
     /// The chunks that are neither mapped nor being mapped.
     pub(super) unmapped: Turns,
     /// The chunks with pending and with due regions, and the numbers of these.
     pending: (ChunkSet, u64),
     due: (ChunkSet, u64),
-    next_due: u32,
+    next_due: ChunkNo,
     /// By time, chunk and region. Those that lift a band are kept apart, since they free nothing.
-    errands: BTreeMap<(u64, u32, u8, bool), Errand>,
+    errands: BTreeMap<(u64, ChunkNo, u8, bool), Errand>,
     /// The errands that are going to shed.
     pub(super) ripening: u32,
     period: u32,
@@ -58,7 +59,7 @@ pub(super) struct Heat {
     /// Regions were still due when the last period ended, and that was short.
     is_overdue: bool,
     /// The next chunk of the search for due regions, and whether another search is needed.
-    scan: Option<u32>,
+    scan: Option<ChunkNo>,
     scans_again: bool,
     /// The fill of the fullest disk with replicas, in percent, and the fewest free slots.
     pub(super) fill: u64,
@@ -73,12 +74,12 @@ pub(super) struct Heat {
 
 impl Heat {
     pub(super) fn grow(&mut self, chunks: u32) {
-        (self.chunks.len() as u32..chunks).for_each(|c| self.unmapped.insert(c));
-        self.chunks.resize(chunks as usize, Regions::default());
+        (self.chunks.len() as u32..chunks).for_each(|c| self.unmapped.insert(ChunkNo(c)));
+        self.chunks.grow(chunks as usize, Regions::default);
     }
 
-    fn change(&mut self, c: u32, how: impl FnOnce(&mut Regions)) {
-        let regions = &mut self.chunks[c as usize];
+    fn change(&mut self, c: ChunkNo, how: impl FnOnce(&mut Regions)) {
+        let regions = &mut self.chunks[c];
         match self.period - std::mem::replace(&mut regions.period, self.period) {
             0 => {}
             1 => (regions.warm, regions.hot) = (regions.hot, 0),
@@ -99,29 +100,29 @@ impl Heat {
 
     /// Whether the replicas of a region may have a record.
     #[inline]
-    pub(super) fn is_mirrored(&self, (c, region): (u32, u8)) -> bool {
-        let regions = &self.chunks[c as usize];
+    pub(super) fn is_mirrored(&self, (c, region): (ChunkNo, u8)) -> bool {
+        let regions = &self.chunks[c];
         !regions.is_mapped || regions.mirrored >> region & 1 != 0
     }
 
     /// The regions of a chunk that are known to have records.
-    pub(super) fn mirrored(&self, c: u32) -> u64 {
-        self.chunks[c as usize].mirrored
+    pub(super) fn mirrored(&self, c: ChunkNo) -> u64 {
+        self.chunks[c].mirrored
     }
 
     #[inline]
-    pub(super) fn is_pending(&self, (c, region): (u32, u8)) -> bool {
-        self.chunks[c as usize].pending >> region & 1 != 0
+    pub(super) fn is_pending(&self, (c, region): (ChunkNo, u8)) -> bool {
+        self.chunks[c].pending >> region & 1 != 0
     }
 
     /// Whether another write of the region would change nothing here.
     #[inline]
-    pub(super) fn is_hot(&self, (c, region): (u32, u8)) -> bool {
-        let regions = &self.chunks[c as usize];
+    pub(super) fn is_hot(&self, (c, region): (ChunkNo, u8)) -> bool {
+        let regions = &self.chunks[c];
         regions.period == self.period && (regions.hot & regions.pending & regions.mirrored) >> region & 1 != 0
     }
 
-    pub(super) fn write(&mut self, (c, region): (u32, u8), is_streamed: bool) {
+    pub(super) fn write(&mut self, (c, region): (ChunkNo, u8), is_streamed: bool) {
         self.change(c, |regions| {
             for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.hot] {
                 *mask |= 1 << region;
@@ -132,7 +133,7 @@ impl Heat {
     }
 
     /// Notes regions in which a replica has records. Nobody knows when they were written.
-    pub(super) fn found(&mut self, c: u32, mask: u64, is_all: bool) {
+    pub(super) fn found(&mut self, c: ChunkNo, mask: u64, is_all: bool) {
         self.change(c, |regions| {
             let new = mask & !regions.mirrored;
             for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.warm] {
@@ -144,17 +145,17 @@ impl Heat {
         self.scans_again |= is_all && mask != 0;
     }
 
-    pub(super) fn is_inherited(&self, (c, region): (u32, u8)) -> bool {
-        self.chunks[c as usize].inherited >> region & 1 != 0
+    pub(super) fn is_inherited(&self, (c, region): (ChunkNo, u8)) -> bool {
+        self.chunks[c].inherited >> region & 1 != 0
     }
 
-    pub(super) fn survey(&mut self, c: u32) {
-        self.chunks[c as usize].is_surveyed = true;
+    pub(super) fn survey(&mut self, c: ChunkNo) {
+        self.chunks[c].is_surveyed = true;
     }
 
     /// The regions of a chunk whose records may hide a stripe that this owner does not know of.
-    pub(super) fn unsurveyed(&self, c: u32) -> u64 {
-        match self.chunks[c as usize] {
+    pub(super) fn unsurveyed(&self, c: ChunkNo) -> u64 {
+        match self.chunks[c] {
             Regions {
                 is_surveyed: true, ..
             } => 0,
@@ -164,18 +165,18 @@ impl Heat {
     }
 
     /// Has the records of earlier owners looked at, once: they may have left zeros.
-    pub(super) fn search(&mut self, c: u32) {
-        let regions = &mut self.chunks[c as usize];
+    pub(super) fn search(&mut self, c: ChunkNo) {
+        let regions = &mut self.chunks[c];
         if regions.is_mapped && !std::mem::replace(&mut regions.is_searched, true) {
             regions.trimmed |= regions.inherited & regions.mirrored;
         }
     }
 
-    pub(super) fn trimmed(&self, c: u32) -> u64 {
-        self.chunks[c as usize].trimmed
+    pub(super) fn trimmed(&self, c: ChunkNo) -> u64 {
+        self.chunks[c].trimmed
     }
 
-    pub(super) fn set_trimmed(&mut self, c: u32, mask: u64) {
+    pub(super) fn set_trimmed(&mut self, c: ChunkNo, mask: u64) {
         self.change(c, |regions| {
             (regions.trimmed, regions.pending) = (mask, regions.pending | mask)
         });
@@ -183,31 +184,31 @@ impl Heat {
     }
 
     /// Has the zeros of a region freed as soon as that is possible.
-    pub(super) fn trim_later(&mut self, (c, region): (u32, u8)) {
+    pub(super) fn trim_later(&mut self, (c, region): (ChunkNo, u8)) {
         self.set_trimmed(c, self.trimmed(c) | 1 << region);
     }
 
-    pub(super) fn set_mirrored(&mut self, (c, region): (u32, u8), is: bool) {
-        let mirrored = &mut self.chunks[c as usize].mirrored;
+    pub(super) fn set_mirrored(&mut self, (c, region): (ChunkNo, u8), is: bool) {
+        let mirrored = &mut self.chunks[c].mirrored;
         *mirrored = *mirrored & !(1 << region) | u64::from(is) << region;
     }
 
     /// Has a region visited once it is cold.
-    pub(super) fn again(&mut self, (c, region): (u32, u8)) {
+    pub(super) fn again(&mut self, (c, region): (ChunkNo, u8)) {
         self.change(c, |regions| regions.pending |= 1 << region);
         self.rescan();
     }
 
     /// Has a cold region with records rewritten.
-    pub(super) fn revisit(&mut self, (c, region): (u32, u8), now: u64) {
-        let regions = &self.chunks[c as usize];
+    pub(super) fn revisit(&mut self, (c, region): (ChunkNo, u8), now: u64) {
+        let regions = &self.chunks[c];
         if (regions.mirrored & !regions.pending) >> region & 1 != 0 {
             self.suggest(now, (c, region), Urge::Eager);
         }
     }
 
     /// Adds an errand for the next full second, unless there are too many.
-    pub(super) fn suggest(&mut self, now: u64, place: (u32, u8), urge: Urge) {
+    pub(super) fn suggest(&mut self, now: u64, place: (ChunkNo, u8), urge: Urge) {
         if self.errands.len() < ERRANDS_MAX {
             self.add((now + 100).next_multiple_of(1_000), place, urge.into());
         } else if urge == Urge::Tidy {
@@ -215,7 +216,7 @@ impl Heat {
         }
     }
 
-    pub(super) fn add(&mut self, at: u64, (c, region): (u32, u8), errand: Errand) {
+    pub(super) fn add(&mut self, at: u64, (c, region): (ChunkNo, u8), errand: Errand) {
         let there = self
             .errands
             .entry((at, c, region, errand.urge == Urge::Leave))
@@ -238,7 +239,7 @@ impl Heat {
     }
 
     /// Decides which regions of a chunk are due. One that cannot be visited is looked at again.
-    pub(super) fn promote(&mut self, c: u32, can_visit: bool) {
+    pub(super) fn promote(&mut self, c: ChunkNo, can_visit: bool) {
         let fill = self.fill;
         self.scans_again |= !can_visit;
         self.change(c, |regions| {
@@ -256,13 +257,13 @@ impl Heat {
     }
 
     /// Forgets the pending regions of a chunk that gets no columns.
-    pub(super) fn dismiss(&mut self, c: u32) {
+    pub(super) fn dismiss(&mut self, c: ChunkNo) {
         self.change(c, |regions| (regions.pending, regions.due) = (0, 0));
     }
 
     /// Makes all regions with records pending.
     pub(super) fn reconsider(&mut self) {
-        for c in 0..self.chunks.len() as u32 {
+        for c in self.chunks.ids() {
             self.change(c, |regions| regions.pending |= regions.mirrored);
         }
         self.rescan();
@@ -290,20 +291,20 @@ impl Heat {
             (self.period, self.period_began, self.scans_again) = (self.period + 1, Some(now), true);
         }
         if self.scan.is_none() && std::mem::take(&mut self.scans_again) {
-            self.scan = Some(0);
+            self.scan = Some(ChunkNo::FIRST);
         }
         is_over
     }
 
     /// The next chunk to [promote](Heat::promote).
-    pub(super) fn next_to_scan(&mut self) -> Option<u32> {
+    pub(super) fn next_to_scan(&mut self) -> Option<ChunkNo> {
         let c = self.pending.0.next(self.scan?);
-        self.scan = c.map(|c| c + 1);
+        self.scan = c.map(ChunkNo::next);
         c
     }
 
     /// Takes the next region to visit.
-    pub(super) fn take(&mut self, now: u64) -> Option<((u32, u8), Errand)> {
+    pub(super) fn take(&mut self, now: u64) -> Option<((ChunkNo, u8), Errand)> {
         if let Some(first) = self.errands.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, c, region, _), errand) = first.remove_entry();
             self.ripening -= u32::from(errand.ripe.is_some());
@@ -312,12 +313,11 @@ impl Heat {
         let c = self
             .due
             .0
-            .next(self.next_due)
-            .or(self.due.0.next(0))
+            .next_around(self.next_due)
             .filter(|_| self.may_sink())?;
         // Chunks take turns while space is short, so that all disks get some back.
-        self.next_due = c + u32::from(self.is_tight());
-        let region = self.chunks[c as usize].due.trailing_zeros() as u8;
+        self.next_due = if self.is_tight() { c.next() } else { c };
+        let region = self.chunks[c].due.trailing_zeros() as u8;
         self.change(c, |regions| {
             for mask in [&mut regions.pending, &mut regions.due, &mut regions.streamed] {
                 *mask &= !(1 << region);

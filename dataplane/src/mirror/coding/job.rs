@@ -7,6 +7,7 @@ use super::group::Cause;
 use super::sheet::Sheet;
 use crate::code::{ColumnMask, Group};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Errand;
 use crate::replica::ChunkRef;
 use crate::stripe::{self, Plan, Record};
@@ -69,7 +70,7 @@ pub(super) enum Stage {
 /// The part of a job that works on the mirror. It has the lock of its region.
 #[derive(Debug)]
 pub(super) struct Visit {
-    pub(super) place: (u32, u8),
+    pub(super) place: (ChunkNo, u8),
     pub(super) errand: Errand,
     /// The slots of the replicas.
     pub(super) replicas: u8,

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use crate::code::{BAND, Scheme};
 use crate::config::Change;
 use crate::mirror::Mirror;
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::limits::FULL;
 use crate::mirror::parts::task::Errand;
 use crate::stripe::Urge;
@@ -41,11 +42,11 @@ impl Mirror {
             self.coding.heat.reconsider();
         }
         let mut leaving = std::mem::take(&mut self.coding.leaving);
-        leaving.retain(|c, _| self.has_to_leave(c / BAND));
+        leaving.retain(|c, _| self.has_to_leave(c.0 / BAND));
         // The volume may have grown within a band that leaves. Its new chunks must not sink into the old columns.
         if let Some((&last, _)) = leaving.last_key_value() {
-            let added = last + 1..(last + 1).next_multiple_of(BAND).min(self.chunks.len() as u32);
-            leaving.extend(added.map(|c| (c, (0, 0))));
+            let added = last.0 + 1..(last.0 + 1).next_multiple_of(BAND).min(self.chunks.len() as u32);
+            leaving.extend(added.map(|c| (ChunkNo(c), (0, 0))));
         }
         self.coding.leaving = leaving;
     }
@@ -60,7 +61,7 @@ impl Mirror {
             .coding
             .lifted
             .front()
-            .is_some_and(|band| !is_on || self.visitable(band * BAND).is_some())
+            .is_some_and(|band| !is_on || self.visitable(ChunkNo(band * BAND)).is_some())
         {
             self.coding.lifted.pop_front();
         }
@@ -70,15 +71,17 @@ impl Mirror {
         let (first, columns) = (self.coding.next_band, &self.config.code.columns);
         for band in first..columns.bands().min(first + BANDS_MAX) {
             let chunks = (band * BAND..(band + 1) * BAND)
-                .filter(|&c| (c as usize) < self.chunks.len() && self.has_to_leave(band));
-            let regions = |c| {
-                columns.group(c).map_or(0, |group| {
-                    group.scheme.regions(c, self.coding.groups[group].rows())
+                .map(ChunkNo)
+                .filter(|&c| c.to_usize() < self.chunks.len() && self.has_to_leave(band));
+            let regions = |c: ChunkNo| {
+                columns.group(c.0).map_or(0, |group| {
+                    group.scheme.regions(c.0, self.coding.groups[group].rows())
                 })
             };
             let chunks: Vec<_> = chunks.map(|c| (c, (regions(c), regions(c)))).collect();
             let has_stripes = chunks.iter().any(|(_, (regions, _))| *regions != 0);
-            let is_unknown = |(c, _): &(u32, _)| columns.group(*c).is_some_and(|group| !self.can_mend(group));
+            let is_unknown =
+                |(c, _): &(ChunkNo, _)| columns.group(c.0).is_some_and(|group| !self.can_mend(group));
             if has_stripes && (!may_lift || chunks.iter().any(is_unknown)) {
                 return;
             }
@@ -91,20 +94,20 @@ impl Mirror {
     }
 
     /// A region that has to be lifted and was not begun.
-    pub(super) fn next_to_leave(&self) -> Option<(u32, u8)> {
+    pub(super) fn next_to_leave(&self) -> Option<(ChunkNo, u8)> {
         let mut last_band = self.coding.leaving.iter().rev().take(BAND as usize);
         last_band
             .find_map(|(&c, &(_, untouched))| (untouched != 0).then(|| (c, untouched.trailing_zeros() as u8)))
     }
 
-    pub(super) fn take_to_leave(&mut self) -> Option<((u32, u8), Errand)> {
+    pub(super) fn take_to_leave(&mut self) -> Option<((ChunkNo, u8), Errand)> {
         let (c, region) = self.next_to_leave()?;
         self.coding.leaving.get_mut(&c)?.1 &= !(1 << region);
         Some(((c, region), Urge::Leave.into()))
     }
 
     /// Notes that a region needs its stripes no more.
-    pub(super) fn has_left(&mut self, (c, region): (u32, u8)) {
+    pub(super) fn has_left(&mut self, (c, region): (ChunkNo, u8)) {
         if let Some((left, _)) = self.coding.leaving.get_mut(&c) {
             *left &= !(1 << region);
             self.note_swept((c, region));
@@ -127,8 +130,8 @@ impl Mirror {
             .coding
             .leaving
             .keys()
-            .filter(|c| c.is_multiple_of(BAND))
-            .map(|c| c / BAND);
+            .filter(|c| c.0.is_multiple_of(BAND))
+            .map(|c| c.0 / BAND);
         self.is_lifted().then(|| Change::Lifted(bands.collect()))
     }
 }

@@ -9,6 +9,7 @@ use super::job::{Job, Member, Stage};
 use crate::checksum::Crc;
 use crate::code::{ColumnMask, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version};
+use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::JobStep;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
@@ -120,7 +121,7 @@ impl Mirror {
         }
     }
 
-    pub(super) fn advance_mend(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn advance_mend(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[j];
         if planted::on(Bug::SettleUnmended) && job.members.iter().any(|member| member.in_doubt) {
             job.stripes = 0..0;
@@ -165,7 +166,7 @@ impl Mirror {
     }
 
     /// Calls `step` with each stripe of the round as the present one. Their requests are adjacent, so that a disk can join them.
-    pub(super) fn in_round(&mut self, j: usize, mut step: impl FnMut(&mut Self)) {
+    pub(super) fn in_round(&mut self, j: JobId, mut step: impl FnMut(&mut Self)) {
         for stripe in self.coding.jobs[j].round() {
             self.coding.jobs[j].turn_to(stripe);
             if !self.coding.jobs[j].failed {
@@ -175,7 +176,7 @@ impl Mirror {
     }
 
     /// Decides which version the present stripe should have.
-    fn judge_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn judge_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let Some(newest) = self.coding.jobs[j].find() else {
             self.coding.jobs[j].version = Version::ZERO;
             return self.give_up_stripe(j, out);
@@ -207,7 +208,7 @@ impl Mirror {
     }
 
     /// Handles a stripe of which too few columns are left to tell whether it existed. What the others lack must not read as zeros.
-    fn give_up_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn give_up_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let is_open = |member: &Member| !member.is_sure() && !member.is_given_up;
         let members = &self.coding.jobs[j].members;
         let is_decided = members.iter().any(|member| member.is_given_up) && !members.iter().any(is_open);
@@ -237,14 +238,14 @@ impl Mirror {
     }
 
     /// Reads what is needed for the columns that lack a part of the present stripe, as far as it was not read yet.
-    fn fetch_lacking(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn fetch_lacking(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let wanted = lacking(&self.coding.jobs[j]);
         if wanted != 0 && self.has_sheet(j) {
             self.fetch(j, wanted, out);
         }
     }
 
-    fn mend_stripe(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn mend_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[j];
         if job.find().is_none() {
             return;
@@ -294,7 +295,7 @@ impl Mirror {
         }
     }
 
-    pub(super) fn end_mend(&mut self, j: usize) {
+    pub(super) fn end_mend(&mut self, j: JobId) {
         let job = &self.coding.jobs[j];
         if !self.has_group(job.group) || job.has_lost_member {
             return;

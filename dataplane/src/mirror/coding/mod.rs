@@ -34,6 +34,7 @@ mod writes;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::parts::deadline::Remaining;
+use super::parts::index::{ChunkNo, JobId, Table};
 use super::parts::types::CodingStatus;
 use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 use crate::config::Code;
@@ -49,12 +50,12 @@ pub(super) struct Coding {
     pub(super) is_on: bool,
     heat: heat::Heat,
     groups: group::Groups,
-    jobs: Vec<job::Job>,
+    jobs: Table<JobId, job::Job>,
     decoders: decoders::Decoders,
     current: current::CurrentExtents,
     /// The chunks whose stripes are being lifted, each with the regions that are left, and those that were not begun. Only
     /// the last band has any.
-    leaving: BTreeMap<u32, (u64, u64)>,
+    leaving: BTreeMap<ChunkNo, (u64, u64)>,
     /// The bands from this one on were not looked at for a change of scheme.
     next_band: u32,
     /// Bands that were lifted, and cannot be coded again yet.
@@ -91,8 +92,8 @@ impl Coding {
     }
 
     /// Fails the visits of these chunks.
-    pub(super) fn fail_visits(&mut self, on: impl Fn(u32) -> bool) {
-        for job in &mut self.jobs {
+    pub(super) fn fail_visits(&mut self, on: impl Fn(ChunkNo) -> bool) {
+        for job in self.jobs.iter_mut() {
             job.failed |= job.visit.as_ref().is_some_and(|visit| on(visit.place.0));
         }
     }
@@ -106,7 +107,7 @@ impl Mirror {
         }
         self.coding.heat.grow(self.chunks.len() as u32);
         if !std::mem::replace(&mut self.coding.is_on, true) {
-            for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
+            for p in self.pieces.ids().filter(|&p| self.pieces.is_used(p)) {
                 self.coding.heat.write(self.pieces[p].place(), false);
             }
         }
@@ -130,11 +131,11 @@ impl Mirror {
     }
 
     /// Has the stripes beneath a region verified, and rewritten if anything cold lies above them.
-    pub(super) fn scrub_stripes(&mut self, (c, region): (u32, u8)) {
-        if let Some(group) = self.config.code.columns.group(c) {
+    pub(super) fn scrub_stripes(&mut self, (c, region): (ChunkNo, u8)) {
+        if let Some(group) = self.config.code.columns.group(c.0) {
             self.coding.heat.revisit((c, region), self.now);
             if u32::from(region).is_multiple_of(group.scheme.data()) {
-                self.repair_row(group, group.scheme.row(c, region));
+                self.repair_row(group, group.scheme.row(c.0, region));
             }
         }
     }
@@ -293,13 +294,15 @@ impl Mirror {
     /// An estimate of how many of the replicas' records lie above stripes, from the regions of some chunks.
     fn overwritten(&self, records: u64) -> u64 {
         let (mut all, mut above) = (0, 0);
-        for c in (0..self.chunks.len() as u32)
+        for c in self
+            .chunks
+            .ids()
             .step_by((self.chunks.len() / SAMPLES) | 1)
             .take_while(|_| records > 0)
         {
-            let (mirrored, group) = (self.coding.heat.mirrored(c), self.config.code.columns.group(c));
+            let (mirrored, group) = (self.coding.heat.mirrored(c), self.config.code.columns.group(c.0));
             let striped = group.map_or(0, |group| {
-                group.scheme.regions(c, self.coding.groups[group].striped)
+                group.scheme.regions(c.0, self.coding.groups[group].striped)
             });
             (all, above) = (
                 all + mirrored.count_ones(),

@@ -3,6 +3,7 @@
 use super::group::Progress;
 use crate::code::Group;
 use crate::config::SlotState;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::parts::task::{Errand, PAUSE_MS, Work};
 use crate::mirror::{Effect, Mirror, Phase};
@@ -24,7 +25,7 @@ impl Mirror {
             let Some(c) = self.coding.heat.unmapped.next() else {
                 return;
             };
-            self.coding.heat.unmapped.go_to(c + 1);
+            self.coding.heat.unmapped.go_to(c.next());
             if !self.agenda.unprepared.contains(c) {
                 self.load(c);
                 self.map_chunk(c, out);
@@ -33,8 +34,8 @@ impl Mirror {
     }
 
     /// Asks a replica of a loaded chunk for its regions with records. A resync notes those that only another one has.
-    pub(super) fn map_chunk(&mut self, c: u32, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c as usize];
+    pub(super) fn map_chunk(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c];
         if let Some(slot) = self.least_loaded(c, chunk.readable()).filter(|_| chunk.ready) {
             self.coding.heat.unmapped.remove(c);
             self.send_slot(
@@ -47,7 +48,7 @@ impl Mirror {
         }
     }
 
-    pub(in crate::mirror) fn chunk_mapped(&mut self, c: u32, reply: Option<Reply>) {
+    pub(in crate::mirror) fn chunk_mapped(&mut self, c: ChunkNo, reply: Option<Reply>) {
         match reply {
             Some(Reply::Map { records, .. }) => self.coding.heat.found(c, records, true),
             _ => self.coding.heat.unmapped.insert(c),
@@ -55,23 +56,23 @@ impl Mirror {
     }
 
     /// Notes that these regions of a chunk have records, or are given up.
-    pub(in crate::mirror) fn note_records(&mut self, c: u32, regions: u64) {
+    pub(in crate::mirror) fn note_records(&mut self, c: ChunkNo, regions: u64) {
         if self.coding.is_on {
             self.coding.heat.found(c, regions, false);
         }
     }
 
     /// Has a region visited that a sweep has been to: its records may have become twins of a stripe.
-    pub(in crate::mirror) fn note_swept(&mut self, place: (u32, u8)) {
+    pub(in crate::mirror) fn note_swept(&mut self, place: (ChunkNo, u8)) {
         if self.coding.is_on && self.coding.heat.is_mirrored(place) {
             self.coding.heat.again(place);
         }
     }
 
     /// The group of a chunk, if the chunk can be visited. That needs all its copies and all its columns, or k to lift it.
-    pub(super) fn visitable(&self, c: u32) -> Option<Group> {
+    pub(super) fn visitable(&self, c: ChunkNo) -> Option<Group> {
         let columns = &self.config.code.columns;
-        let group = columns.group(c)?;
+        let group = columns.group(c.0)?;
         let progress = &self.coding.groups[group].progress[..group.scheme.width() as usize];
         let is_ready = match self.coding.leaving.contains_key(&c) {
             true => self.can_mend(group),
@@ -80,19 +81,19 @@ impl Mirror {
                     && progress.iter().all(|homes| homes[0] == Progress::Mapped)
             }
         };
-        let is_redundant = self.config.chunks[c as usize]
+        let is_redundant = self.config.chunks[c]
             .iter()
             .all(|slot| slot.state == SlotState::InSync);
         (is_ready && is_redundant).then_some(group)
     }
 
     /// Whether a chunk can be visited, and keeps its scheme.
-    pub(super) fn can_code(&self, c: u32) -> bool {
+    pub(super) fn can_code(&self, c: ChunkNo) -> bool {
         !self.coding.leaving.contains_key(&c) && self.visitable(c).is_some()
     }
 
     /// The group of a chunk, if a visit with this urge is possible.
-    pub(super) fn group_for(&self, c: u32, urge: Urge) -> Option<Group> {
+    pub(super) fn group_for(&self, c: ChunkNo, urge: Urge) -> Option<Group> {
         match urge {
             Urge::Trim => self.freeable(c),
             _ => self.visitable(c),
@@ -100,10 +101,10 @@ impl Mirror {
     }
 
     /// Decides which regions of a chunk are due.
-    pub(super) fn promote(&mut self, c: u32) {
+    pub(super) fn promote(&mut self, c: ChunkNo) {
         let is_freed = self.free_trimmed(c);
         let code = &self.config.code;
-        if is_freed && code.scheme.is_none() && code.columns.group(c).is_none() {
+        if is_freed && code.scheme.is_none() && code.columns.group(c.0).is_none() {
             return self.coding.heat.dismiss(c);
         }
         let can_visit = self.can_code(c);
@@ -132,7 +133,7 @@ impl Mirror {
         }
     }
 
-    pub(in crate::mirror) fn pick_to_code(&mut self) -> Option<(u32, u8, Work)> {
+    pub(in crate::mirror) fn pick_to_code(&mut self) -> Option<(ChunkNo, u8, Work)> {
         if !self.coding.is_on || self.phase != Phase::Serving {
             return None;
         }
@@ -155,7 +156,7 @@ impl Mirror {
                 errand = Urge::Trim.into();
             }
             self.load(c);
-            let chunk = &self.chunks[c as usize];
+            let chunk = &self.chunks[c];
             if (chunk.regions() | chunk.busy()) >> region & 1 == 0
                 && self.may_sync(c)
                 && self.group_for(c, errand.urge).is_some()
@@ -167,7 +168,7 @@ impl Mirror {
         None
     }
 
-    pub(in crate::mirror) fn retry_visit(&mut self, place: (u32, u8), errand: Errand) {
+    pub(in crate::mirror) fn retry_visit(&mut self, place: (ChunkNo, u8), errand: Errand) {
         self.coding
             .heat
             .add((self.now + 1).next_multiple_of(PAUSE_MS), place, errand);

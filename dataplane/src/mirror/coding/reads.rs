@@ -9,6 +9,7 @@ use crate::code::{ColumnMask, Group, members};
 use crate::columns::Columns;
 use crate::ids::{BLOCK, DiskUuid, Version, block_mask};
 use crate::memory::Payload;
+use crate::mirror::parts::index::{Number, PieceId};
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError};
@@ -26,7 +27,7 @@ pub(super) const DISPUTED: u8 = 2;
 impl Mirror {
     /// Lets a read begin at the columns if its region has no records in the mirror.
     #[inline(never)]
-    pub(in crate::mirror) fn skip_mirror(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn skip_mirror(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let place = self.pieces[p].place();
         if !self.coding.heat.is_mirrored(place) {
             self.pieces[p].level = 1;
@@ -36,7 +37,7 @@ impl Mirror {
     }
 
     /// The columns at a piece's level.
-    pub(super) fn columns_of(&self, p: u32) -> &Columns {
+    pub(super) fn columns_of(&self, p: PieceId) -> &Columns {
         self.pieces[p]
             .base()
             .and_then(|base| self.bases.get(base))
@@ -44,13 +45,15 @@ impl Mirror {
     }
 
     /// The group that may have a piece's blocks at its level.
-    pub(in crate::mirror) fn group_beneath(&self, p: u32) -> Option<Group> {
+    pub(in crate::mirror) fn group_beneath(&self, p: PieceId) -> Option<Group> {
         let piece = &self.pieces[p];
         match piece.base() {
             None => self.stripes_beneath(piece.place()),
             Some(base) => {
                 let columns = &self.bases.get(base)?.columns;
-                columns.group(piece.chunk).filter(|&group| !columns.is_new(group))
+                columns
+                    .group(piece.chunk.0)
+                    .filter(|&group| !columns.is_new(group))
             }
         }
     }
@@ -63,10 +66,10 @@ impl Mirror {
     }
 
     /// Whether a piece's blocks are better decoded than read from their column.
-    pub(super) fn is_avoided(&self, p: u32, group: Group) -> bool {
+    pub(super) fn is_avoided(&self, p: PieceId, group: Group) -> bool {
         let (columns, (column, _)) = (
             self.columns_of(p),
-            group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent),
+            group.scheme.locate(self.pieces[p].chunk.0, self.pieces[p].extent),
         );
         let others = || {
             columns
@@ -94,7 +97,7 @@ impl Mirror {
     /// Asks a whole column for a run of the blocks that a piece lacks.
     fn ask_column(
         &mut self,
-        p: u32,
+        p: PieceId,
         (group, column): (Group, usize),
         (first, count, data): (u8, u8, Payload),
         purpose: Purpose,
@@ -108,7 +111,7 @@ impl Mirror {
             .columns_of(p)
             .whole(number)
             .expect("only whole columns are read");
-        let (_, extent) = group.scheme.locate(piece.chunk, piece.extent);
+        let (_, extent) = group.scheme.locate(piece.chunk.0, piece.extent);
         let span = Span {
             chunk: home.chunk_ref(volume, number),
             extent,
@@ -129,7 +132,7 @@ impl Mirror {
         );
     }
 
-    pub(in crate::mirror) fn read_columns(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn read_columns(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let piece = &mut self.pieces[p];
         if piece.decoder.is_some() || piece.refused & WAITS != 0 {
             return;
@@ -147,7 +150,7 @@ impl Mirror {
         let Some(group) = self.group_beneath(p) else {
             return self.answer_run(p, true, out);
         };
-        let (column, _) = group.scheme.locate(place.0, extent);
+        let (column, _) = group.scheme.locate(place.0.to_u32(), extent);
         let is_usable = !has_failed && !self.is_avoided(p, group);
         if is_usable && self.is_current(p, (group, column)) {
             return self.ask_beneath(p, 0, |mirror, purpose, run| {
@@ -155,7 +158,7 @@ impl Mirror {
             });
         }
         if has_failed && self.pieces[p].base().is_none() {
-            self.repair_row(group, group.scheme.row(place.0, place.1));
+            self.repair_row(group, group.scheme.row(place.0.to_u32(), place.1));
         }
         let mode = match is_usable {
             true => Mode::CrossCheck,
@@ -187,7 +190,7 @@ impl Mirror {
     }
 
     /// Ends the read of the blocks that a piece has asked for.
-    pub(super) fn answer_run(&mut self, p: u32, is_absent: bool, out: &mut Vec<Effect>) {
+    pub(super) fn answer_run(&mut self, p: PieceId, is_absent: bool, out: &mut Vec<Effect>) {
         let (edge, ..) = self.next_of_base(p);
         (self.pieces[p].tried, self.pieces[p].refused) = (0, 0);
         let absent = if is_absent { u16::MAX } else { 0 };
@@ -200,12 +203,12 @@ impl Mirror {
     pub(super) fn ask_columns(
         &mut self,
         n: usize,
-        (p, group): (u32, Group),
+        (p, group): (PieceId, Group),
         columns: ColumnMask,
         out: &mut Vec<Effect>,
     ) {
         let (_, first, count, _) = self.next_of_base(p);
-        let (own, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
+        let (own, _) = group.scheme.locate(self.pieces[p].chunk.0, self.pieces[p].extent);
         for column in members(columns & !self.coding.decoders.all[n].asked) {
             let decoder = &mut self.coding.decoders.all[n];
             decoder.asked |= 1 << column;
@@ -242,7 +245,7 @@ impl Mirror {
             return self.cross_check(n, (p, group), out);
         }
         let (_, first, count, to) = self.next_of_base(p);
-        let (column, _) = group.scheme.locate(self.pieces[p].chunk, self.pieces[p].extent);
+        let (column, _) = group.scheme.locate(self.pieces[p].chunk.0, self.pieces[p].extent);
         let whole = self.columns_of(p).whole_on(group, |_| true);
         let decoder = &mut self.coding.decoders.all[n];
         let has_waited = decoder.out == 0 || self.now - decoder.at > HEDGE_MS;
@@ -316,7 +319,7 @@ impl Mirror {
                 && self.group_beneath(p) == Some(group)
             {
                 let (chunk, region) = self.pieces[p].place();
-                self.repair_row(group, group.scheme.row(chunk, region));
+                self.repair_row(group, group.scheme.row(chunk.0, region));
             }
         }
         self.decode(n, out);

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::ids::Version;
+use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::Request;
@@ -37,7 +38,7 @@ impl Mirror {
     }
 
     /// Has the columns of a job flushed soon.
-    pub(super) fn join_batch(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn join_batch(&mut self, j: JobId, out: &mut Vec<Effect>) {
         if self.coding.groups.unripe.open.is_none() {
             self.coding.groups.unripe.open = Some((self.next_version(out), self.now + self.batch_ms()));
         }

@@ -6,6 +6,7 @@ use super::sheet::{PLACES, Sheet};
 use crate::code::{ColumnMask, Group, members, those};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
+use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::{JobStep, Pending, Purpose};
 use crate::mirror::parts::task::Unreadable;
 use crate::mirror::{Effect, Mirror, Phase};
@@ -20,7 +21,7 @@ const DIGEST_BYTES: u64 = 1 << 10;
 
 impl Mirror {
     /// Starts a job with the homes that are mapped, and asks for their digests.
-    pub(super) fn begin_job(&mut self, group: Group, row: u8, cause: Cause, out: &mut Vec<Effect>) -> usize {
+    pub(super) fn begin_job(&mut self, group: Group, row: u8, cause: Cause, out: &mut Vec<Effect>) -> JobId {
         let progress = self.coding.groups[group].progress;
         let homes = self.config.code.columns.of_group(group);
         let usable = homes.filter(|(column, home)| {
@@ -66,20 +67,19 @@ impl Mirror {
             checked: (0, 0),
         };
         let jobs = &mut self.coding.jobs;
-        let j = jobs
-            .iter()
-            .position(|job| job.stage == Stage::Idle)
-            .unwrap_or(jobs.len());
-        match jobs.get_mut(j) {
-            Some(old) => {
+        let idle = jobs.ids().find(|&j| jobs[j].stage == Stage::Idle);
+        let j = match idle {
+            Some(j) => {
+                let old = &mut jobs[j];
                 *old = Job {
                     sheet: std::mem::take(&mut old.sheet),
                     aside: std::mem::take(&mut old.aside),
                     ..job
-                }
+                };
+                j
             }
             None => jobs.push(job),
-        }
+        };
         for member in 0..self.coding.jobs[j].members.len() {
             self.ask_digest(j, member, Version::ZERO, out);
         }
@@ -92,7 +92,7 @@ impl Mirror {
             .coding
             .jobs
             .iter()
-            .zip(0..)
+            .zip(self.coding.jobs.ids())
             .filter(|(job, _)| job.group == group);
         let busy = jobs.filter(|(job, j)| match job.stage {
             Stage::Idle => false,
@@ -103,20 +103,20 @@ impl Mirror {
     }
 
     /// Whether a disk in use has such a request of a job.
-    fn awaits_disk(&self, j: u16, is: impl Fn(JobStep) -> bool) -> bool {
+    fn awaits_disk(&self, j: JobId, is: impl Fn(JobStep) -> bool) -> bool {
         self.requests.iter().any(|pending| {
             matches!(pending.purpose, Purpose::Job { job, step } if job == j && is(step))
                 && self.disks[usize::from(pending.disk)].sealed
         })
     }
 
-    pub(super) fn spend_on_job(&mut self, j: usize, bytes: u64) {
+    pub(super) fn spend_on_job(&mut self, j: JobId, bytes: u64) {
         self.sync_queue.spent += if self.coding.jobs[j].is_paced() { bytes } else { 0 };
     }
 
     pub(super) fn ask_member(
         &mut self,
-        j: usize,
+        j: JobId,
         member: usize,
         step: JobStep,
         request: Request,
@@ -128,13 +128,13 @@ impl Mirror {
         self.send(
             disk,
             chunk.incarnation,
-            Purpose::Job { job: j as u16, step },
+            Purpose::Job { job: j, step },
             request,
             out,
         );
     }
 
-    fn ask_digest(&mut self, j: usize, member: usize, epoch: Version, out: &mut Vec<Effect>) {
+    fn ask_digest(&mut self, j: JobId, member: usize, epoch: Version, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[j];
         job.members[member].epoch = epoch;
         let request = Request::Digest {
@@ -148,14 +148,14 @@ impl Mirror {
     }
 
     /// Makes sure that a job has memory. Without any it fails.
-    pub(super) fn has_sheet(&mut self, j: usize) -> bool {
+    pub(super) fn has_sheet(&mut self, j: JobId) -> bool {
         let job = &mut self.coding.jobs[j];
         job.failed |= !job.sheet.take_memory(PLACES);
         !job.failed
     }
 
     /// Reads those of these columns of the present stripe that exist and were not read yet.
-    pub(super) fn read_parts(&mut self, j: usize, columns: ColumnMask, out: &mut Vec<Effect>) {
+    pub(super) fn read_parts(&mut self, j: JobId, columns: ColumnMask, out: &mut Vec<Effect>) {
         for column in members(columns & !self.coding.jobs[j].asked) {
             let job = &mut self.coding.jobs[j];
             job.asked |= 1 << column;
@@ -185,7 +185,7 @@ impl Mirror {
 
     /// Brings these columns of the present stripe into the sheet, as far as they can be read or decoded. Returns false if it has sent
     /// requests, and has to be called again.
-    pub(super) fn fetch(&mut self, j: usize, wanted: ColumnMask, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn fetch(&mut self, j: JobId, wanted: ColumnMask, out: &mut Vec<Effect>) -> bool {
         let job = &mut self.coding.jobs[j];
         let (scheme, filled) = (job.group.scheme, stripe::filled(job.version));
         let sound = those(scheme.mask(), |column| {
@@ -211,7 +211,7 @@ impl Mirror {
     ///
     /// One that has a successor may be gone for good, so it is awaited for a limited time. It is not needed for a torn stripe, which
     /// the mirror hides. But a bad block in a region in doubt may be torn or rotten.
-    pub(super) fn is_hopeless(&mut self, j: usize, trouble: Trouble) -> bool {
+    pub(super) fn is_hopeless(&mut self, j: JobId, trouble: Trouble) -> bool {
         let (job, columns) = (&self.coding.jobs[j], &self.config.code.columns);
         let is_away = |n: usize| {
             !job.members
@@ -243,7 +243,7 @@ impl Mirror {
     /// Leaves a member with this record of the present stripe, or with none. The blocks in `write` come from the sheet.
     pub(super) fn put_part(
         &mut self,
-        j: usize,
+        j: JobId,
         member: usize,
         new: Option<(Record, BlockMask)>,
         out: &mut Vec<Effect>,
@@ -297,7 +297,7 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn job_reply(
         &mut self,
-        j: usize,
+        j: JobId,
         step: JobStep,
         pending: Pending,
         reply: Option<Reply>,
@@ -403,7 +403,7 @@ impl Mirror {
     }
 
     /// Goes on with a job until it waits for an answer, or ends.
-    pub(super) fn run_job(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn run_job(&mut self, j: JobId, out: &mut Vec<Effect>) {
         while self.coding.jobs[j].works() {
             let job = &mut self.coding.jobs[j];
             job.failed |= self.phase != Phase::Serving;
@@ -429,11 +429,9 @@ impl Mirror {
         }
     }
 
-    fn end_job(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn end_job(&mut self, j: JobId, out: &mut Vec<Effect>) {
         // No guest may use the region while a replica can still change.
-        if self.coding.jobs[j].out > 0
-            && self.awaits_disk(j as u16, |step| matches!(step, JobStep::Change { .. }))
-        {
+        if self.coding.jobs[j].out > 0 && self.awaits_disk(j, |step| matches!(step, JobStep::Change { .. })) {
             return;
         }
         let job = &mut self.coding.jobs[j];
@@ -459,14 +457,14 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn end_failed_jobs(&mut self, out: &mut Vec<Effect>) {
-        for j in 0..self.coding.jobs.len() {
+        for j in self.coding.jobs.ids() {
             self.run_job(j, out);
         }
     }
 
     /// Fails the visits that keep a guest waiting, and frees the memory of jobs when there is no work.
     pub(super) fn watch_jobs(&mut self) {
-        for job in &mut self.coding.jobs {
+        for job in self.coding.jobs.iter_mut() {
             let is_wanted =
                 |visit: &super::job::Visit| self.conflicts.is_region_wanted(visit.place.0, visit.place.1);
             if self.now - job.at > YIELD_MS && job.visit.as_deref().is_some_and(is_wanted) {

@@ -4,6 +4,7 @@ use super::job::{Stage, Visit};
 use crate::code::Group;
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::JobStep;
 use crate::mirror::parts::task::{Errand, Ripe};
 use crate::mirror::{Effect, Mirror};
@@ -13,7 +14,7 @@ use crate::stripe::{Record, Urge};
 
 impl Mirror {
     /// Makes durable what the next step relies on.
-    pub(super) fn secure_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn secure_visit(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[j];
         job.stage = Stage::Securing;
         let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
@@ -55,7 +56,7 @@ impl Mirror {
         }
     }
 
-    pub(super) fn shed(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn shed(&mut self, j: JobId, out: &mut Vec<Effect>) {
         self.coding.jobs[j].stage = Stage::Ending;
         for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
             self.coding.counts.extents_shed += 1;
@@ -83,7 +84,7 @@ impl Mirror {
         } = *visit;
         if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
             self.unsettle(c, region);
-            self.chunks[c as usize].intact &= !(1 << region);
+            self.chunks[c].intact &= !(1 << region);
         }
         let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
         // The regions that are raised before the next tick share one flush.
@@ -136,7 +137,7 @@ impl Mirror {
                 self.earn_credit();
             }
         }
-        self.chunks[c as usize].locked &= !(1 << region);
+        self.chunks[c].locked &= !(1 << region);
         self.touch(c);
         self.recheck_region(c, region);
     }

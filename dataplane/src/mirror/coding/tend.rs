@@ -99,7 +99,7 @@ impl Mirror {
     /// can make some.
     fn resume_mends(&mut self, group: Group) {
         self.coding.groups[group].paused = 0;
-        for job in &mut self.coding.jobs {
+        for job in self.coding.jobs.iter_mut() {
             job.has_lost_member |= job.group == group;
         }
     }

@@ -12,6 +12,7 @@ use crate::code::{ColumnMask, Group, Scheme, members, those};
 use crate::config::Change;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, JobId, PieceId};
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::parts::task::Work;
@@ -51,10 +52,10 @@ impl Mirror {
     /// Data from before the code is in epoch zero. A change in that epoch reaches the newest record of its extent, so it needs no second
     /// slot. While the volume has a code only whole extents are changed so: no change in epoch one can then be under way beside them.
     #[inline(never)]
-    pub(in crate::mirror) fn coded_epoch(&self, p: u32) -> Version {
+    pub(in crate::mirror) fn coded_epoch(&self, p: PieceId) -> Version {
         let (piece, code) = (&self.pieces[p], &self.config.code);
         let is_in_place = || match piece.kind {
-            _ if code.scheme.is_none() && code.columns.group(piece.chunk).is_none() => true,
+            _ if code.scheme.is_none() && code.columns.group(piece.chunk.0).is_none() => true,
             _ if usize::from(piece.count) != BLOCKS_PER_EXTENT || piece.covers => false,
             _ if self.stripes_beneath(piece.place()).is_some() => {
                 self.ops[piece.op as usize].kind == OpKind::Discard
@@ -70,7 +71,7 @@ impl Mirror {
     }
 
     /// Decides about the discard of a whole extent in a row with stripes.
-    pub(super) fn plan_trim(&mut self, p: u32, group: Group, out: &mut Vec<Effect>) -> Trim {
+    pub(super) fn plan_trim(&mut self, p: PieceId, group: Group, out: &mut Vec<Effect>) -> Trim {
         let (c, region) = self.pieces[p].place();
         let (extent, k) = (self.pieces[p].extent, group.scheme.data() as u16);
         let (first, mut waits) = (extent / k * k, false);
@@ -100,7 +101,7 @@ impl Mirror {
                 false => Trim::Skip,
             };
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let rooms = || {
             let targets = slots(chunk.targets(region).1);
             targets.map(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].room)
@@ -131,7 +132,7 @@ impl Mirror {
     }
 
     /// The extents of the stripe that begins here in which no base has data, as far as that is known.
-    pub(super) fn holes_beneath(&self, (c, first): (u32, u16), scheme: Scheme) -> ColumnMask {
+    pub(super) fn holes_beneath(&self, (c, first): (ChunkNo, u16), scheme: Scheme) -> ColumnMask {
         those(scheme.data_mask(), |n| {
             self.is_hole((c, first + n as u16)) == Some(true)
         })
@@ -139,7 +140,7 @@ impl Mirror {
 
     /// Whether a visit has to leave its present stripe until the bases have answered. It might code zeros that hide nothing, and
     /// those would count as data from then on.
-    pub(super) fn awaits_bases(&mut self, j: usize, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn awaits_bases(&mut self, j: JobId, out: &mut Vec<Effect>) -> bool {
         let mut waits = false;
         for n in members(self.coding.jobs[j].group.scheme.data_mask()) {
             let (extent, visit) = (self.extent_above(j, n), self.coding.jobs[j].visit());
@@ -158,7 +159,7 @@ impl Mirror {
     }
 
     /// Has a region visited whose zeros have turned out to hide no base.
-    pub(in crate::mirror) fn tidy_soon(&mut self, place: (u32, u8)) {
+    pub(in crate::mirror) fn tidy_soon(&mut self, place: (ChunkNo, u8)) {
         self.coding.heat.suggest(self.now, place, Urge::Tidy);
     }
 
@@ -168,7 +169,7 @@ impl Mirror {
     }
 
     /// Picks a visit without an allowance: discards wait for the room that it frees, and the rebuilds of any volume may need it.
-    pub(in crate::mirror) fn pick_to_make_room(&mut self) -> Option<(u32, u8, Work)> {
+    pub(in crate::mirror) fn pick_to_make_room(&mut self) -> Option<(ChunkNo, u8, Work)> {
         let is_due = self.is_making_room() && self.coding.heat.has_errand(self.now);
         (is_due && self.sync_queue.paced < self.limits.sync).then(|| self.pick_to_code())?
     }
@@ -176,7 +177,7 @@ impl Mirror {
     /// Handles a discard that no replica had a slot for. Another volume may have just taken them, so it is planned once more. After
     /// that it leaves the data.
     #[cold]
-    pub(in crate::mirror) fn discard_refused(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn discard_refused(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let piece = &mut self.pieces[p];
         if !std::mem::take(&mut piece.covers) || std::mem::replace(&mut piece.has_failed, true) {
             (piece.covers, piece.hides) = (false, false);
@@ -188,32 +189,38 @@ impl Mirror {
 
     /// Whether the same operation has an unsent piece for an earlier stripe of this chunk. Pieces in unsettled regions do not count:
     /// their resync may need the room that later stripes free.
-    fn has_earlier_stripe(&self, p: u32, group: Group) -> bool {
+    fn has_earlier_stripe(&self, p: PieceId, group: Group) -> bool {
         let (piece, k) = (&self.pieces[p], group.scheme.data() as u16);
-        let mut others = (0..self.pieces.len())
+        let mut others = self
+            .pieces
+            .ids()
             .filter(|&n| self.pieces.is_used(n))
             .map(|n| &self.pieces[n]);
         others.any(|other| {
             (other.op, other.chunk) == (piece.op, piece.chunk)
                 && other.extent / k < piece.extent / k
                 && matches!(other.stage, Stage::Waiting | Stage::Ready)
-                && self.chunks[other.chunk as usize].unsettled >> other.place().1 & 1 == 0
+                && self.chunks[other.chunk].unsettled >> other.place().1 & 1 == 0
         })
     }
 
     /// Whether the operation of a piece has all extents of its stripe.
-    fn discards_stripe(&self, p: u32, group: Group) -> bool {
+    fn discards_stripe(&self, p: PieceId, group: Group) -> bool {
         let (piece, k) = (&self.pieces[p], u64::from(group.scheme.data()));
         let (op, first) = (&self.ops[piece.op as usize], u64::from(piece.extent) / k * k);
-        let address = |extent| self.config.geometry.address(piece.chunk, extent * EXTENT as u64);
+        let address = |extent| {
+            self.config
+                .geometry
+                .address(piece.chunk.0, extent * EXTENT as u64)
+        };
         let end = (address(first + k - 1) + EXTENT as u64).min(self.config.size);
         op.first <= address(first) / BLOCK as u64 && end / BLOCK as u64 <= op.end
     }
 
     /// Counts the slots that the zeros of a piece may take, and lets further discards wait for their return.
-    pub(super) fn count_cover(&mut self, (c, region): (u32, u8)) {
+    pub(super) fn count_cover(&mut self, (c, region): (ChunkNo, u8)) {
         self.coding.frees_until = self.now + STALL_MS;
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         for slot in slots(chunk.targets(region).1) {
             let disk = chunk.slots[usize::from(slot)].disk;
             self.disks[usize::from(disk)].room.take_for_trim();
@@ -247,8 +254,8 @@ impl Mirror {
     }
 
     /// The group of a chunk, if its discarded stripes can be removed.
-    pub(super) fn freeable(&self, c: u32) -> Option<Group> {
-        let group = self.config.code.columns.group(c)?;
+    pub(super) fn freeable(&self, c: ChunkNo) -> Option<Group> {
+        let group = self.config.code.columns.group(c.0)?;
         // A column whose promotion is undecided may be whole, and a clone may read a stale replica.
         let is_undecided =
             (self.proposed.iter()).any(|proposal| matches!(proposal.change, Change::Columns(_)));
@@ -259,9 +266,9 @@ impl Mirror {
     /// The regions of a chunk beneath which no column has a part of a stripe.
     ///
     /// An earlier owner may have begun a stripe on just those columns that this one has never seen. The mirror hides it then.
-    pub(in crate::mirror) fn bare_regions(&self, c: u32) -> u64 {
-        self.config.code.columns.group(c).map_or(u64::MAX, |group| {
-            let striped = group.scheme.regions(c, self.coding.groups[group].rows());
+    pub(in crate::mirror) fn bare_regions(&self, c: ChunkNo) -> u64 {
+        self.config.code.columns.group(c.0).map_or(u64::MAX, |group| {
+            let striped = group.scheme.regions(c.0, self.coding.groups[group].rows());
             match self.config.code.columns.is_new(group) {
                 true => !striped,
                 false => !striped & !self.coding.heat.unsurveyed(c),
@@ -270,8 +277,8 @@ impl Mirror {
     }
 
     /// Queues the regions of a chunk that may have zeros to free, as far as these can be freed now. Returns whether none is left.
-    pub(super) fn free_trimmed(&mut self, c: u32) -> bool {
-        let group = self.config.code.columns.group(c);
+    pub(super) fn free_trimmed(&mut self, c: ChunkNo) -> bool {
+        let group = self.config.code.columns.group(c.0);
         if group.is_some_and(|group| self.has_all_columns(group)) {
             self.coding.heat.survey(c);
         }

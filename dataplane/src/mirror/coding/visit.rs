@@ -11,6 +11,7 @@ use crate::code::{ColumnMask, Group, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{JobId, TaskId};
 use crate::mirror::parts::limits::FULL;
 use crate::mirror::parts::requests::{JobStep, Purpose};
 use crate::mirror::parts::task::Errand;
@@ -24,7 +25,12 @@ const RAISE_BYTES: u64 = 512;
 
 impl Mirror {
     /// Continues a task whose replicas are equal. Returns whether a job has taken over its lock.
-    pub(in crate::mirror) fn begin_visit(&mut self, t: usize, errand: Errand, out: &mut Vec<Effect>) -> bool {
+    pub(in crate::mirror) fn begin_visit(
+        &mut self,
+        t: TaskId,
+        errand: Errand,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         let task = &self.tasks[t];
         let place @ (c, region) = (task.chunk, task.region);
         if task.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(c)) {
@@ -36,8 +42,8 @@ impl Mirror {
         }
         // A sink would keep one of several copies before anybody has chosen.
         let is_unsure = task.in_doubt != 0 || task.has_overflowed || !self.divergences().is_empty();
-        let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c, region) & 1 == 0;
-        let chunk = &self.chunks[c as usize];
+        let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c.0, region) & 1 == 0;
+        let chunk = &self.chunks[c];
         let is_same = task.members == chunk.in_sync | chunk.active & !chunk.lost;
         let unripe = self.coding.groups.unripe.oldest();
         let is_early = errand
@@ -60,7 +66,7 @@ impl Mirror {
             self.retry_visit(place, errand);
             return false;
         };
-        let j = self.begin_job(group, group.scheme.row(c, region), Cause::Sweep, out);
+        let j = self.begin_job(group, group.scheme.row(c.0, region), Cause::Sweep, out);
         if self.tasks[t].verifies_next && !self.is_hopeless(j, Trouble::Coding) {
             self.check_region(place);
         }
@@ -90,7 +96,7 @@ impl Mirror {
         true
     }
 
-    pub(super) fn advance_visit(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn advance_visit(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let job = &self.coding.jobs[j];
         if job.stage == Stage::Digesting && job.members.iter().any(|member| member.in_doubt) {
             // The repair of the row may need the room that the visit frees.
@@ -113,7 +119,7 @@ impl Mirror {
     }
 
     /// Calls `step` with each stripe of the round as the present one, and with its plan.
-    fn for_each_stripe(&mut self, j: usize, mut step: impl FnMut(&mut Self, Plan)) {
+    fn for_each_stripe(&mut self, j: JobId, mut step: impl FnMut(&mut Self, Plan)) {
         self.in_round(j, |mirror| {
             let job = &mut mirror.coding.jobs[j];
             let stripe = job.stripes.start;
@@ -123,7 +129,7 @@ impl Mirror {
     }
 
     /// Plans a round, and reads what it needs. Adjacent extents are asked for in a row, so that their disk can join the reads.
-    fn begin_stripes(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn begin_stripes(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let Visit {
             place: (c, _),
             replicas,
@@ -144,7 +150,7 @@ impl Mirror {
     }
 
     /// Takes the steps of a round, unless a lift has more to read.
-    fn end_stripes(&mut self, j: usize, out: &mut Vec<Effect>) {
+    fn end_stripes(&mut self, j: JobId, out: &mut Vec<Effect>) {
         self.for_each_stripe(j, |mirror, plan| {
             if let Step::Lift(extents) = plan.step {
                 mirror.fetch(j, extents & stripe::filled(plan.version), out);
@@ -163,12 +169,12 @@ impl Mirror {
     }
 
     /// The index in its chunk of an extent of the present stripe.
-    pub(super) fn extent_above(&self, j: usize, extent: usize) -> u16 {
+    pub(super) fn extent_above(&self, j: JobId, extent: usize) -> u16 {
         let job = &self.coding.jobs[j];
         (job.extent() * job.group.scheme.data() as u16 + extent as u16) % crate::ids::EXTENTS_PER_CHUNK as u16
     }
 
-    fn next_plan(&mut self, j: usize) -> Plan {
+    fn next_plan(&mut self, j: JobId) -> Plan {
         let (views, first) = (
             self.views(),
             usize::from(self.extent_above(j, 0)) % EXTENTS_PER_REGION,
@@ -230,7 +236,7 @@ impl Mirror {
     }
 
     /// The records of an extent that have lost blocks, if a salvage serves those from the present stripe.
-    fn salvageable(&self, j: usize, plan: &Plan, extent: usize) -> Vec<Record> {
+    fn salvageable(&self, j: JobId, plan: &Plan, extent: usize) -> Vec<Record> {
         let visit = self.coding.jobs[j]
             .visit
             .iter()
@@ -248,7 +254,7 @@ impl Mirror {
     }
 
     /// Fills the lost blocks of one record from the stripe, so that they stay readable when that is dropped.
-    fn refill(&mut self, j: usize, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
+    fn refill(&mut self, j: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
         let good = self.coding.jobs[j].sheet.good[extent];
         let records = self.salvageable(j, plan, extent);
         let Some(mut record) = records
@@ -270,7 +276,7 @@ impl Mirror {
     }
 
     /// Plans the present stripe, and reads the twins that its step needs from one of these replicas.
-    fn plan_stripe(&mut self, j: usize, sources: u8, out: &mut Vec<Effect>) {
+    fn plan_stripe(&mut self, j: JobId, sources: u8, out: &mut Vec<Effect>) {
         let waits = self.awaits_bases(j, out);
         let plan = self.next_plan(j);
         let (group, c) = (self.coding.jobs[j].group, self.coding.jobs[j].visit().place.0);
@@ -329,7 +335,7 @@ impl Mirror {
 
     pub(super) fn ask_replica(
         &mut self,
-        j: usize,
+        j: JobId,
         slot: u8,
         step: JobStep,
         request: Request,
@@ -338,11 +344,11 @@ impl Mirror {
         let job = &mut self.coding.jobs[j];
         job.out += 1;
         let c = job.visit().place.0;
-        self.send_slot(c, slot, Purpose::Job { job: j as u16, step }, request, out);
+        self.send_slot(c, slot, Purpose::Job { job: j, step }, request, out);
     }
 
     /// Makes the records of the region durable as they were when the visit began.
-    pub(super) fn hold_replicas(&mut self, j: usize, out: &mut Vec<Effect>) {
+    pub(super) fn hold_replicas(&mut self, j: JobId, out: &mut Vec<Effect>) {
         let visit = self.coding.jobs[j].visit();
         let (c, is_batched) = (visit.place.0, visit.is_batched);
         let is_stable = |record: &Record| record.image.version <= self.flushes.stable();
@@ -358,7 +364,7 @@ impl Mirror {
             self.flushes.want_round(self.now);
         }
         for slot in slots(replicas) {
-            let there = &self.chunks[c as usize].slots[usize::from(slot)];
+            let there = &self.chunks[c].slots[usize::from(slot)];
             if there.last_write > self.disks[usize::from(there.disk)].flushed_to {
                 self.ask_replica(j, slot, JobStep::Replica, Request::Flush, out);
             }
@@ -368,7 +374,7 @@ impl Mirror {
     /// Reads the twins of these extents into the places from `to` on.
     fn read_twins(
         &mut self,
-        j: usize,
+        j: JobId,
         plan: &Plan,
         extents: ColumnMask,
         (sources, to): (u8, usize),
@@ -409,7 +415,7 @@ impl Mirror {
     }
 
     /// Has a visit that meets damage repeated. Returns false if that is in vain: the region then waits for a write or the scrub.
-    fn await_repair(&mut self, j: usize) -> bool {
+    fn await_repair(&mut self, j: JobId) -> bool {
         let waits =
             self.coding.jobs[j].visit().errand.urge == Urge::Leave || !self.is_hopeless(j, Trouble::Coding);
         self.coding.jobs[j].visit().is_postponed |= waits;
@@ -417,7 +423,7 @@ impl Mirror {
     }
 
     /// Whether the twins that were read are good. If not, they are repaired first.
-    fn are_twins_good(&mut self, j: usize, extents: ColumnMask, from: usize) -> bool {
+    fn are_twins_good(&mut self, j: JobId, extents: ColumnMask, from: usize) -> bool {
         let job = &mut self.coding.jobs[j];
         let are_good = members(extents).all(|extent| job.sheet.good[from + extent] == BlockMask::MAX);
         let place = job.visit().place;
@@ -430,7 +436,7 @@ impl Mirror {
     /// Puts a record on all replicas.
     pub(super) fn put_record(
         &mut self,
-        j: usize,
+        j: JobId,
         extent: u16,
         Record { epoch, image }: Record,
         (write, data): (BlockMask, Payload),
@@ -452,7 +458,7 @@ impl Mirror {
                 write,
                 data,
             };
-            let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
+            let disk = self.chunks[c].slots[usize::from(slot)].disk;
             self.disks[usize::from(disk)].room.take(data != Payload::NONE);
             self.coding.jobs[j].visit().unconfirmed += 1;
             self.spend_on_job(j, u64::from(write.count_ones().max(1)) * BLOCK as u64);
@@ -463,7 +469,7 @@ impl Mirror {
     /// Replaces the record of the epoch `older` on all replicas. They change only their journals before they answer.
     pub(super) fn swap_record(
         &mut self,
-        j: usize,
+        j: JobId,
         extent: u16,
         older: Version,
         Record { epoch, mut image }: Record,
@@ -492,7 +498,7 @@ impl Mirror {
     }
 
     /// Moves a twin out of epoch zero without copying it: its lift and the merge that would follow, in one step. Returns whether it did.
-    fn raise(&mut self, j: usize, plan: &Plan, extent: usize, out: &mut Vec<Effect>) -> bool {
+    fn raise(&mut self, j: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) -> bool {
         let (above, visit) = (self.extent_above(j, extent), self.coding.jobs[j].visit());
         let is_ready = |Record { epoch, image }: &Record| {
             *epoch == Version::ZERO && image.valid != 0 && image.version <= self.flushes.stable()
@@ -511,12 +517,12 @@ impl Mirror {
     }
 
     /// Gives a record a new version, so that it counts as written after its stripe, and its region stays dirty.
-    pub(super) fn touch_record(&mut self, j: usize, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
+    pub(super) fn touch_record(&mut self, j: JobId, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
         record.image.version = self.next_version(out);
         self.put_record(j, extent, record, (0, Payload::NONE), out);
     }
 
-    fn lift(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+    fn lift(&mut self, j: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         for extent in members(extents) {
             if self.raise(j, plan, extent, out) {
                 continue;
@@ -557,7 +563,7 @@ impl Mirror {
         }
     }
 
-    fn sink(&mut self, j: usize, plan: &Plan, filled: ColumnMask, out: &mut Vec<Effect>) {
+    fn sink(&mut self, j: JobId, plan: &Plan, filled: ColumnMask, out: &mut Vec<Effect>) {
         if !self.are_twins_good(j, filled, 0) {
             return;
         }
@@ -608,7 +614,7 @@ impl Mirror {
     }
 
     /// Notes the records that can be shed. One that differs from its stripe is sunk again.
-    fn prove(&mut self, j: usize, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+    fn prove(&mut self, j: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         let filled = stripe::filled(plan.version);
         if !self.are_twins_good(j, extents & filled, MIRROR) {
             return;

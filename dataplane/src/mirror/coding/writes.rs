@@ -7,6 +7,7 @@ use super::trim::{ROOM_MS, STALL_MS, Trim};
 use crate::code::Group;
 use crate::ids::{BLOCKS_PER_EXTENT, EXTENTS_PER_REGION};
 use crate::mirror::parts::disk::Room;
+use crate::mirror::parts::index::{ChunkNo, Number, PieceId};
 use crate::mirror::parts::limits::{EXHAUSTED, FULL};
 use crate::mirror::parts::piece::PieceKind;
 use crate::mirror::parts::requests::Purpose;
@@ -27,7 +28,7 @@ const WINDOW_MAX: u64 = 4096;
 impl Mirror {
     /// Notes a write or zeroing that is about to be sent. Returns false if it was requeued.
     #[inline(never)]
-    pub(in crate::mirror) fn admit_write(&mut self, p: u32, out: &mut Vec<Effect>) -> bool {
+    pub(in crate::mirror) fn admit_write(&mut self, p: PieceId, out: &mut Vec<Effect>) -> bool {
         let piece = &self.pieces[p];
         let (place, is_zero, is_whole) = (
             piece.place(),
@@ -97,7 +98,7 @@ impl Mirror {
             if trim == Trim::Now {
                 // The next discards may wait for these slots.
                 heat.add(self.now + 1, place, Urge::Tidy.into());
-            } else if is_zero && self.config.code.columns.group(place.0).is_some() {
+            } else if is_zero && self.config.code.columns.group(place.0.to_u32()).is_some() {
                 heat.suggest(self.now, place, Urge::Tidy);
             }
         }
@@ -118,9 +119,9 @@ impl Mirror {
 
     /// The group beneath a region, if it may have stripes there.
     #[inline]
-    pub(in crate::mirror) fn stripes_beneath(&self, (c, region): (u32, u8)) -> Option<Group> {
-        let group = self.config.code.columns.group(c)?;
-        (self.coding.groups[group].rows() >> group.scheme.row(c, region) & 1 != 0).then_some(group)
+    pub(in crate::mirror) fn stripes_beneath(&self, (c, region): (ChunkNo, u8)) -> Option<Group> {
+        let group = self.config.code.columns.group(c.0)?;
+        (self.coding.groups[group].rows() >> group.scheme.row(c.0, region) & 1 != 0).then_some(group)
     }
 
     /// The number of regions that may be queued for a visit: they fit into half of the free slots.
@@ -151,10 +152,8 @@ impl Mirror {
         disk.room.free > EXTENTS_PER_REGION as u64 && disk.room.fill() < limit
     }
 
-    pub(super) fn replicas_have_room(&self, c: u32) -> bool {
-        self.config.chunks[c as usize]
-            .iter()
-            .all(|slot| self.has_room(slot.disk))
+    pub(super) fn replicas_have_room(&self, c: ChunkNo) -> bool {
+        self.config.chunks[c].iter().all(|slot| self.has_room(slot.disk))
     }
 
     pub(super) fn columns_have_room(&self, group: Group) -> bool {

@@ -4,6 +4,7 @@
 
 use crate::ids::Version;
 use crate::mirror::parts::disk::Disk;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError, Phase};
 use crate::planted::{self, Bug};
@@ -138,10 +139,10 @@ impl Mirror {
 
     /// Assigns the next `seq` to a write that a replica has answered.
     #[inline(always)]
-    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, c: u32, slot: u8) {
+    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, c: ChunkNo, slot: u8) {
         let seq = self.flushes.count_answer();
         self.disks[usize::from(pending.disk)].last_write = seq;
-        let there = &mut self.chunks[c as usize].slots[usize::from(slot)];
+        let there = &mut self.chunks[c].slots[usize::from(slot)];
         if there.incarnation == pending.incarnation {
             there.last_write = seq;
         }

@@ -4,6 +4,7 @@
 use crate::ids::DiskUuid;
 use crate::mirror::parts::chunk::ReplicaFault;
 use crate::mirror::parts::disk::FLUSH_SILENCES;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, Phase, VolumeDisk};
 use crate::planted::{self, Bug};
@@ -109,14 +110,14 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn slot_refused(
         &mut self,
-        c: u32,
+        c: ChunkNo,
         slot: u8,
         incarnation: u32,
         status: Status,
         out: &mut Vec<Effect>,
     ) {
         self.load(c);
-        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let there = &self.chunks[c].slots[usize::from(slot)];
         if there.incarnation != incarnation {
             return;
         }

@@ -4,15 +4,16 @@ use crate::config::SlotState;
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::ReplicaFault;
 use crate::mirror::parts::disk::Found;
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::replica::Sealed;
 
 impl Mirror {
     /// The first chunk with a replica on the disk, from `from` on.
-    pub(in crate::mirror) fn next_on(&self, d: u16, from: u32) -> Option<u32> {
+    pub(in crate::mirror) fn next_on(&self, d: u16, from: ChunkNo) -> Option<ChunkNo> {
         self.disks[usize::from(d)].replicas.next(from)
     }
 
-    fn next_loaded_on(&self, d: u16, mut from: u32) -> Option<u32> {
+    fn next_loaded_on(&self, d: u16, mut from: ChunkNo) -> Option<ChunkNo> {
         if self.chunks.loaded() == 0 {
             return None;
         }
@@ -21,46 +22,43 @@ impl Mirror {
             if self.chunks.is_loaded(c) {
                 return Some(c);
             }
-            from = c + 1;
+            from = c.next();
         }
     }
 
     /// Applies the list of replicas in a seal reply. `again` means that the disk was already sealed.
     pub(super) fn replicas_found(&mut self, d: u16, sealed: &Sealed, again: bool) {
         let seq = self.flushes.seq();
-        let mut from = 0;
+        let mut from = ChunkNo::FIRST;
         while let Some(c) = self.next_loaded_on(d, from) {
-            let slots = self.chunks[c as usize].slots.iter_mut();
+            let slots = self.chunks[c].slots.iter_mut();
             for slot in slots.filter(|slot| slot.used && slot.disk == d) {
                 (slot.present, slot.creating) = (false, false);
             }
-            from = c + 1;
+            from = c.next();
         }
         let mut found = Found::new(seq);
         self.disks[usize::from(d)].unassigned.clear();
         for held in &sealed.chunks {
             let there = held.chunk;
-            let c = there.key.chunk;
+            let c = ChunkNo(there.key.chunk);
             let ours = there.key.volume == self.config.id && there.key.layer == self.config.head;
-            if !ours || c as usize >= self.chunks.len() {
+            if !ours || c.to_usize() >= self.chunks.len() {
                 continue;
             }
-            if self.config.chunks[c as usize]
-                .iter()
-                .any(|slot| slot.past.has_left_old)
-            {
+            if self.config.chunks[c].iter().any(|slot| slot.past.has_left_old) {
                 self.disks[usize::from(d)]
                     .unassigned
                     .insert((c, there.incarnation));
             }
             if !self.chunks.is_loaded(c) {
-                let mut list = self.config.chunks[c as usize].iter();
+                let mut list = self.config.chunks[c].iter();
                 if list.any(|slot| slot.disk == sealed.disk && slot.incarnation == there.incarnation) {
                     found.add(held);
                 }
                 continue;
             }
-            let mut slots = self.chunks[c as usize].slots.iter_mut();
+            let mut slots = self.chunks[c].slots.iter_mut();
             if let Some(slot) =
                 slots.find(|slot| slot.used && slot.disk == d && slot.incarnation == there.incarnation)
             {
@@ -81,20 +79,20 @@ impl Mirror {
             }
             self.disks[usize::from(d)].found = found;
         }
-        let mut from = 0;
+        let mut from = ChunkNo::FIRST;
         while let Some(c) = self.next_loaded_on(d, from) {
             self.refresh(c);
-            from = c + 1;
+            from = c.next();
         }
     }
 
     /// Marks the replicas on a lost disk as lost.
     pub(super) fn lose_replicas(&mut self, d: u16) {
         let flushed_to = self.disks[usize::from(d)].flushed_to;
-        let mut from = 0;
+        let mut from = ChunkNo::FIRST;
         while let Some(c) = self.next_loaded_on(d, from) {
-            from = c + 1;
-            let chunk = &mut self.chunks[c as usize];
+            from = c.next();
+            let chunk = &mut self.chunks[c];
             chunk.intact &= !chunk.locked;
             for slot in chunk.slots.iter_mut().filter(|slot| slot.used && slot.disk == d) {
                 slot.creating = false;
@@ -118,16 +116,16 @@ impl Mirror {
         // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
         self.unreadable.retain(|&(c, _), _| {
-            let mut slots = chunks[c as usize].slots.iter();
+            let mut slots = chunks[c].slots.iter();
             !slots.any(|slot| slot.used && slot.disk == d && slot.state == SlotState::InSync)
         });
         self.agenda.changed = true;
     }
 
     /// Marks individual replicas of a chunk as lost. Their disks stay in use.
-    pub(in crate::mirror) fn lose_slots(&mut self, c: u32, slots: u8, why: ReplicaFault) {
+    pub(in crate::mirror) fn lose_slots(&mut self, c: ChunkNo, slots: u8, why: ReplicaFault) {
         self.load(c);
-        for (i, slot) in self.chunks[c as usize].slots.iter_mut().enumerate() {
+        for (i, slot) in self.chunks[c].slots.iter_mut().enumerate() {
             if slots >> i & 1 != 0 && slot.used {
                 slot.lost = why;
                 slot.rotten |= why == ReplicaFault::Rotten;

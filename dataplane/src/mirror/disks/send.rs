@@ -1,6 +1,7 @@
 //! Sends requests to disks, and passes their answers on.
 
 use crate::ids::{Generation, Version};
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, Phase, RequestId, VolumeDisk};
 use crate::replica::{Reply, Request, Status, View};
@@ -85,13 +86,13 @@ impl Mirror {
     #[inline(always)]
     pub(in crate::mirror) fn send_slot(
         &mut self,
-        c: u32,
+        c: ChunkNo,
         slot: u8,
         purpose: Purpose,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let there = &self.chunks[c as usize].slots[usize::from(slot)];
+        let there = &self.chunks[c].slots[usize::from(slot)];
         let (disk, incarnation) = (there.disk, there.incarnation);
         self.send(disk, incarnation, purpose, request, out);
     }
@@ -118,7 +119,7 @@ impl Mirror {
 
     /// Called when a modifying request has ended: the chunk may be waiting for that to recreate a replica.
     #[inline]
-    fn unblock(&mut self, chunk: Option<u32>) {
+    fn unblock(&mut self, chunk: Option<ChunkNo>) {
         if let Some(c) = chunk
             && !self.agenda.blocked.is_empty()
             && self.agenda.blocked.remove(c)
@@ -194,7 +195,7 @@ impl Mirror {
             }
             Purpose::Piece { .. } | Purpose::Edge { .. } => self.piece_reply(pending, reply, out),
             Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
-            Purpose::Job { job, step } => self.job_reply(job.into(), step, pending, reply, out),
+            Purpose::Job { job, step } => self.job_reply(job, step, pending, reply, out),
             Purpose::FlushStripes if reply == Some(Reply::Done) => {}
             Purpose::FlushStripes => self.column_disk_changed(d),
             Purpose::Home { .. } => self.home_reply(pending, reply, out),

@@ -6,6 +6,7 @@
 
 use crate::config::VolumeConfig;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::{Reply, Request};
@@ -65,9 +66,9 @@ impl Mirror {
 
     /// Whether a disk that has answered a write lacks the stamp. A commit may have released the write from another replica.
     #[cold]
-    pub(in crate::mirror) fn write_awaits_stamp(&self, p: u32) -> bool {
+    pub(in crate::mirror) fn write_awaits_stamp(&self, p: PieceId) -> bool {
         let piece = &self.pieces[p];
-        let chunk = &self.chunks[piece.chunk as usize];
+        let chunk = &self.chunks[piece.chunk];
         slots(piece.acked & chunk.in_sync)
             .any(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].awaits_stamp)
     }

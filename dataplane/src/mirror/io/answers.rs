@@ -2,6 +2,7 @@
 
 use crate::ids::BLOCK;
 use crate::memory::Payload;
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
@@ -9,7 +10,7 @@ use crate::replica::{Reply, Span, Status};
 
 impl Mirror {
     #[inline]
-    pub(super) fn span(&self, p: u32, slot: u8) -> Span {
+    pub(super) fn span(&self, p: PieceId, slot: u8) -> Span {
         let piece = &self.pieces[p];
         Span {
             chunk: self.chunk_ref(piece.chunk, slot),
@@ -20,7 +21,7 @@ impl Mirror {
     }
 
     #[inline]
-    pub(in crate::mirror) fn piece_data(&self, p: u32) -> Payload {
+    pub(in crate::mirror) fn piece_data(&self, p: PieceId) -> Payload {
         let piece = &self.pieces[p];
         self.ops[piece.op as usize].data.advance(piece.skip as usize)
     }
@@ -39,7 +40,7 @@ impl Mirror {
         };
         let bit = 1 << slot;
         let c = self.pieces[p].chunk;
-        let present = self.chunks[c as usize].slots[usize::from(slot)].incarnation == pending.incarnation;
+        let present = self.chunks[c].slots[usize::from(slot)].incarnation == pending.incarnation;
         let piece = &mut self.pieces[p];
         piece.out -= 1;
         if present {
@@ -105,7 +106,7 @@ impl Mirror {
                     bytes = BLOCK as u64;
                 }
                 self.count_unstable(bytes, out);
-                if present && self.chunks[c as usize].lost & bit == 0 {
+                if present && self.chunks[c].lost & bit == 0 {
                     let piece = &mut self.pieces[p];
                     piece.acked |= bit;
                     piece.need &= !bit;
@@ -116,10 +117,16 @@ impl Mirror {
         }
     }
 
-    fn refused(&mut self, c: u32, slot: u8, incarnation: u32, status: Status, p: u32, out: &mut Vec<Effect>) {
-        if status == Status::NoSpace
-            && self.chunks[c as usize].slots[usize::from(slot)].incarnation == incarnation
-        {
+    fn refused(
+        &mut self,
+        c: ChunkNo,
+        slot: u8,
+        incarnation: u32,
+        status: Status,
+        p: PieceId,
+        out: &mut Vec<Effect>,
+    ) {
+        if status == Status::NoSpace && self.chunks[c].slots[usize::from(slot)].incarnation == incarnation {
             self.pieces[p].no_space |= 1 << slot;
             return;
         }
@@ -127,11 +134,11 @@ impl Mirror {
     }
 
     /// Clears a slot from the masks of all pieces, so that replies of its former replica do not count for the new one.
-    pub(in crate::mirror) fn forget_slot(&mut self, c: u32, slot: usize) {
-        if self.chunks[c as usize].pieces == 0 {
+    pub(in crate::mirror) fn forget_slot(&mut self, c: ChunkNo, slot: usize) {
+        if self.chunks[c].pieces == 0 {
             return;
         }
-        for p in 0..self.pieces.len() {
+        for p in self.pieces.ids() {
             let piece = &mut self.pieces[p];
             if piece.chunk != c {
                 continue;

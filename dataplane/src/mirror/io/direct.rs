@@ -5,6 +5,7 @@
 //! record at the same instant, and then see that the lease holds. In every other case it submits the read.
 
 use crate::ids::{BLOCK, EXTENTS_PER_REGION};
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{DirectFlight, DirectRead, Mirror, Phase, VolumeDisk};
 use crate::planted::{self, Bug};
@@ -19,11 +20,12 @@ impl Mirror {
             return None;
         }
         let place = self.config.geometry.piece(block, blocks);
-        let chunk = self.chunks.get(place.chunk as usize)?;
+        let c = ChunkNo(place.chunk);
+        let chunk = self.chunks.get(c)?;
         let region = usize::from(place.extent) / EXTENTS_PER_REGION;
-        let is_changing = chunk.pieces > 0 && self.conflicts.is_changing(place.chunk, place.extent);
+        let is_changing = chunk.pieces > 0 && self.conflicts.is_changing(c, place.extent);
         if u64::from(place.count) != blocks
-            || self.is_withheld(place.chunk)
+            || self.is_withheld(c)
             || (chunk.hold() | chunk.check) >> region & 1 != 0
             || is_changing && !planted::on(Bug::DirectReadIgnoresWrites)
         {
@@ -34,7 +36,7 @@ impl Mirror {
             Some(disk) => {
                 crate::mirror::parts::chunk::slots(chunk.readable()).find(|&slot| disk_of(slot) == disk.0)
             }
-            None => self.least_loaded(place.chunk, chunk.readable()),
+            None => self.least_loaded(c, chunk.readable()),
         }?;
         // Only a request tells the disk the stable version, which lets it clear dirty marks and free discarded extents.
         let has_news = on.is_none() && self.disks[usize::from(disk_of(slot))].heard < self.flushes.stable();
@@ -45,7 +47,7 @@ impl Mirror {
             disk: VolumeDisk(disk_of(slot)),
             header: self.header(),
             span: Span {
-                chunk: self.chunk_ref(place.chunk, slot),
+                chunk: self.chunk_ref(c, slot),
                 extent: place.extent,
                 first: place.first,
                 count: place.count,
@@ -62,9 +64,9 @@ impl Mirror {
 
     /// Notes a direct read of a block that stays in flight. It adds to the load of its disk, and keeps its chunk loaded.
     pub fn begin_direct(&mut self, disk: VolumeDisk, block: u64) -> DirectFlight {
-        let chunk = self.config.geometry.piece(block, 1).chunk;
+        let chunk = ChunkNo(self.config.geometry.piece(block, 1).chunk);
         self.disks[usize::from(disk.0)].direct += 1;
-        self.chunks[chunk as usize].direct += 1;
+        self.chunks[chunk].direct += 1;
         DirectFlight {
             disk,
             chunk,
@@ -75,7 +77,7 @@ impl Mirror {
     /// Ends a direct read that was in flight, because the disk has answered or the driver has given it up.
     pub fn end_direct(&mut self, flight: DirectFlight, is_answered: bool) {
         self.disks[usize::from(flight.disk.0)].direct -= 1;
-        self.chunks[flight.chunk as usize].direct -= 1;
+        self.chunks[flight.chunk].direct -= 1;
         if is_answered {
             self.answered_directly(flight.disk, Some(flight.at));
         }
@@ -93,10 +95,8 @@ impl Mirror {
     pub fn verify_block(&mut self, block: u64, disk: VolumeDisk) {
         self.suspect_disk = Some(disk.0);
         let place = self.config.geometry.piece(block, 1);
-        self.load(place.chunk);
-        self.check_region((
-            place.chunk,
-            (usize::from(place.extent) / EXTENTS_PER_REGION) as u8,
-        ));
+        let c = ChunkNo(place.chunk);
+        self.load(c);
+        self.check_region((c, (usize::from(place.extent) / EXTENTS_PER_REGION) as u8));
     }
 }

@@ -2,6 +2,7 @@
 //! driver merges both.
 
 use crate::mirror::parts::edge_memory::{HEAD, NO_PAIR, TAIL};
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpError, OpId};
@@ -10,7 +11,7 @@ use crate::replica::Request;
 impl Mirror {
     #[cold]
     #[inline(never)]
-    pub(super) fn read_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(super) fn read_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let Some(pair) = self.edges.take(self.limits.edges) else {
             self.pieces[p].stage = Stage::EdgeWait;
             return self.edges.wait(p);
@@ -22,13 +23,13 @@ impl Mirror {
         self.send_edges(p, out);
     }
 
-    pub(super) fn send_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(super) fn send_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].level > 0 {
             return self.read_base(p, out);
         }
         let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
         let Some(slot) = self.least_loaded(c, self.sources(p)) else {
-            if self.chunks[c as usize].all_asked(tried) {
+            if self.chunks[c].all_asked(tried) {
                 self.give_edges(p, out);
                 if !self.compare_first(p) {
                     self.finish(p, Some(OpError::Io), out);
@@ -64,7 +65,7 @@ impl Mirror {
     /// Handles the end of the read of `edges`, which were found to be a hole, absent, or bad.
     pub(in crate::mirror) fn edge_reply(
         &mut self,
-        p: u32,
+        p: PieceId,
         edges: u8,
         found: (bool, bool, bool),
         out: &mut Vec<Effect>,
@@ -111,7 +112,7 @@ impl Mirror {
     /// The driver completed the edge blocks that [`Effect::Merge`] named. These are their new checksums.
     pub fn merged(&mut self, op: OpId, head: Option<u32>, tail: Option<u32>, out: &mut Vec<Effect>) {
         let edges = if head.is_some() { HEAD } else { 0 } | if tail.is_some() { TAIL } else { 0 };
-        let found = (0..self.pieces.len()).find(|&p| {
+        let found = self.pieces.ids().find(|&p| {
             let piece = &self.pieces[p];
             self.pieces.is_used(p)
                 && piece.op == op.0
@@ -130,7 +131,7 @@ impl Mirror {
             (piece.edges, piece.stage, piece.sent, piece.tried) = (0, Stage::Ready, 0, 0);
             self.give_edges(p, out);
             let c = self.pieces[p].chunk;
-            if self.chunks[c as usize].ready {
+            if self.chunks[c].ready {
                 self.run(p, out);
             } else {
                 self.step_back(p);
@@ -142,7 +143,7 @@ impl Mirror {
     }
 
     /// Releases the piece's edge memory. If reads into it are outstanding, it is freed when they have ended.
-    pub(in crate::mirror) fn give_edges(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn give_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let pair = std::mem::replace(&mut self.pieces[p].edge_pair, NO_PAIR);
         if pair == NO_PAIR {
             return;

@@ -4,12 +4,13 @@
 //! memory is free. A successful read is the exception: it waits, since the disk may still write to the memory that the
 //! guest is about to use.
 
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::{Effect, Mirror, OpError, OpId, OpKind};
 
 impl Mirror {
     /// Finishes a piece that holds its blocks.
-    pub(in crate::mirror) fn finish(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn finish(&mut self, p: PieceId, error: Option<OpError>, out: &mut Vec<Effect>) {
         if self.pieces[p].kind == PieceKind::Zero && error.is_none() {
             self.count_if_ignored(p);
         }
@@ -23,7 +24,7 @@ impl Mirror {
     }
 
     #[inline(always)]
-    pub(in crate::mirror) fn ended(&mut self, p: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn ended(&mut self, p: PieceId, error: Option<OpError>, out: &mut Vec<Effect>) {
         let (op, busy) = (self.pieces[p].op, self.pieces[p].out > 0);
         self.pieces[p].stage = Stage::Ended;
         self.ops[op as usize].left -= 1;
@@ -43,9 +44,9 @@ impl Mirror {
     }
 
     #[inline(always)]
-    fn give_piece(&mut self, p: u32) {
+    fn give_piece(&mut self, p: PieceId) {
         let c = self.pieces[p].chunk;
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         chunk.pieces -= 1;
         if !chunk.ready {
             self.touch(c);
@@ -86,7 +87,7 @@ impl Mirror {
     }
 
     /// Handles the end of a request whose piece has already finished. The last such request releases the memory.
-    pub(in crate::mirror) fn piece_released(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn piece_released(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].out > 0 {
             return;
         }

@@ -3,6 +3,7 @@
 use crate::ids::Version;
 use crate::mirror::parts::chunk::ReplicaFault;
 use crate::mirror::parts::disk::FLUSH_SILENCES;
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::{Op, PieceKind, Stage};
 use crate::mirror::parts::requests::{Purpose, Step};
 use crate::mirror::{Effect, Mirror, OpError, OpKind};
@@ -45,7 +46,7 @@ impl Mirror {
         if !self.ops.iter().any(|op| is_old(op, self.now)) {
             return;
         }
-        for p in 0..self.pieces.len() {
+        for p in self.pieces.ids() {
             if !self.pieces.is_used(p) {
                 continue;
             }
@@ -53,7 +54,7 @@ impl Mirror {
             if piece.stage != Stage::Waiting || !is_old(&self.ops[piece.op as usize], self.now) {
                 continue;
             }
-            let error = if !self.chunks[piece.chunk as usize].ready {
+            let error = if !self.chunks[piece.chunk].ready {
                 OpError::TimedOut
             } else if self.crowded.contains(&piece.place())
                 && self.waits_for_room()
@@ -121,12 +122,12 @@ impl Mirror {
                 {
                     (self.pieces[piece].chunk, slot)
                 }
-                Purpose::Task { task, step } if self.tasks[usize::from(task)].works() => {
-                    (self.tasks[usize::from(task)].chunk, step.slot())
+                Purpose::Task { task, step } if self.tasks[task].works() => {
+                    (self.tasks[task].chunk, step.slot())
                 }
                 _ => continue,
             };
-            let chunk = &self.chunks[c as usize];
+            let chunk = &self.chunks[c];
             let there = &chunk.slots[usize::from(slot)];
             let bit = 1 << slot;
             let present = (there.disk, there.incarnation) == (pending.disk, pending.incarnation);
@@ -139,7 +140,7 @@ impl Mirror {
                     }
                     (piece.reads(), if piece.reads() { piece.tried } else { 0 })
                 }
-                Purpose::Task { task, step } => (false, self.tasks[usize::from(task)].lacking(step)),
+                Purpose::Task { task, step } => (false, self.tasks[task].lacking(step)),
                 _ => (false, 0),
             };
             if others == 0 {
@@ -177,7 +178,7 @@ impl Mirror {
 
     /// Restarts a stuck read in other memory, because the disk may still write to the old buffer. If the buffer belongs
     /// to the driver, the driver replaces it, see [`OpError::Late`].
-    fn ask_elsewhere(&mut self, p: u32, out: &mut Vec<Effect>) {
+    fn ask_elsewhere(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].stage == Stage::EdgeRead {
             self.give_edges(p, out);
             self.read_edges(p, out);
@@ -205,7 +206,7 @@ impl Mirror {
             self.flushes.remove_op(id);
             return self.flush_done(id, Some(error), out);
         }
-        for p in 0..self.pieces.len() {
+        for p in self.pieces.ids() {
             if !self.pieces.is_used(p) || self.pieces[p].op != id {
                 continue;
             }

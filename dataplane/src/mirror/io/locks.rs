@@ -1,6 +1,7 @@
 //! Locks and unlocks the blocks of pieces, based on the conflict queue (`conflicts`) and on held regions.
 
 use crate::ids::EXTENTS_PER_REGION;
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Mirror, Phase};
@@ -8,7 +9,7 @@ use crate::mirror::{Mirror, Phase};
 impl Mirror {
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     #[inline(always)]
-    pub(in crate::mirror) fn enter(&mut self, p: u32) {
+    pub(in crate::mirror) fn enter(&mut self, p: PieceId) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
         self.conflicts.enter(&mut self.pieces, p, held);
@@ -19,8 +20,8 @@ impl Mirror {
 
     /// Whether all pieces in the region must wait, even without a conflict.
     #[inline]
-    fn is_held(&self, chunk: u32, region: u8) -> bool {
-        self.is_starting() || self.chunks[chunk as usize].hold() >> region & 1 != 0
+    fn is_held(&self, chunk: ChunkNo, region: u8) -> bool {
+        self.is_starting() || self.chunks[chunk].hold() >> region & 1 != 0
     }
 
     /// Whether the attach is incomplete. No I/O is served until then, because the driver must first learn whether a
@@ -32,9 +33,9 @@ impl Mirror {
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
     #[inline(always)]
-    pub(super) fn leave(&mut self, p: u32) {
+    pub(super) fn leave(&mut self, p: PieceId) {
         let (c, region) = self.pieces[p].place();
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         // A task may wait until no piece holds a block of the region.
         self.sync_queue.tasks_due |= chunk.locked >> region & 1 != 0;
         let held = self.is_starting() || chunk.hold() >> region & 1 != 0;
@@ -42,29 +43,31 @@ impl Mirror {
     }
 
     /// Removes a waiting piece from its queue.
-    pub(super) fn stop_waiting(&mut self, p: u32) {
+    pub(super) fn stop_waiting(&mut self, p: PieceId) {
         let (chunk, region) = self.pieces[p].place();
         let held = self.is_held(chunk, region);
         self.conflicts.stop_waiting(&mut self.pieces, p, held);
     }
 
     /// Unlocks the piece's blocks and puts it at the front of the wait queue.
-    pub(in crate::mirror) fn step_back(&mut self, p: u32) {
+    pub(in crate::mirror) fn step_back(&mut self, p: PieceId) {
         self.conflicts.step_back(&mut self.pieces, p);
         let (chunk, region) = self.pieces[p].place();
-        self.sync_queue.tasks_due |= self.chunks[chunk as usize].locked >> region & 1 != 0;
+        self.sync_queue.tasks_due |= self.chunks[chunk].locked >> region & 1 != 0;
     }
 
     /// Whether no piece holds a block of the region, and no abandoned write to it may still land on a trusted in-sync
     /// or rebuilding replica.
-    pub(in crate::mirror) fn region_quiet(&self, chunk: u32, region: u8) -> bool {
-        let there = &self.chunks[chunk as usize];
+    pub(in crate::mirror) fn region_quiet(&self, chunk: ChunkNo, region: u8) -> bool {
+        let there = &self.chunks[chunk];
         let counts = (there.in_sync | there.pending | there.active) & !there.lost;
-        let out = |p: u32| {
+        let out = |p: PieceId| {
             let piece = &self.pieces[p];
             piece.stage == Stage::Ended && piece.kind != PieceKind::Read && piece.sent & counts != 0
         };
-        if (0..self.pieces.len())
+        if self
+            .pieces
+            .ids()
             .any(|p| self.pieces.is_used(p) && out(p) && self.pieces[p].place() == (chunk, region))
         {
             return false;
@@ -73,8 +76,8 @@ impl Mirror {
     }
 
     /// Whether an outstanding request, even an abandoned one, may still modify the replica.
-    pub(in crate::mirror) fn may_change(&self, c: u32, slot: usize) -> bool {
-        let there = &self.chunks[c as usize].slots[slot];
+    pub(in crate::mirror) fn may_change(&self, c: ChunkNo, slot: usize) -> bool {
+        let there = &self.chunks[c].slots[slot];
         self.requests.iter().any(|pending| {
             self.changed_by(pending.purpose) == Some(c)
                 && (pending.disk, pending.incarnation) == (there.disk, there.incarnation)
@@ -83,7 +86,7 @@ impl Mirror {
 
     /// The chunk that a request with this purpose may modify.
     #[inline]
-    pub(in crate::mirror) fn changed_by(&self, purpose: Purpose) -> Option<u32> {
+    pub(in crate::mirror) fn changed_by(&self, purpose: Purpose) -> Option<ChunkNo> {
         match purpose {
             Purpose::Piece { piece, .. } if self.pieces[piece].kind != PieceKind::Read => {
                 Some(self.pieces[piece].chunk)
@@ -92,13 +95,13 @@ impl Mirror {
                 step: crate::mirror::parts::requests::JobStep::Change { chunk, .. },
                 ..
             } => Some(chunk),
-            Purpose::Task { task, step } if step.changes() => Some(self.tasks[usize::from(task)].chunk),
+            Purpose::Task { task, step } if step.changes() => Some(self.tasks[task].chunk),
             _ => None,
         }
     }
 
     /// Wakes the pieces that wait for the region, in order.
-    pub(in crate::mirror) fn wake_region(&mut self, chunk: u32, region: u8) {
+    pub(in crate::mirror) fn wake_region(&mut self, chunk: ChunkNo, region: u8) {
         let held = self.is_held(chunk, region);
         let first = u16::from(region) * EXTENTS_PER_REGION as u16;
         for extent in first..first + EXTENTS_PER_REGION as u16 {

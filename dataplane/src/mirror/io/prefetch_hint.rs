@@ -3,6 +3,7 @@
 //! This is only a hint. Nothing is locked or changed, and callers must work correctly if the prediction is wrong.
 
 use crate::ids::BLOCK;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::{Mirror, VolumeDisk};
 use crate::replica::ChunkRef;
 
@@ -12,7 +13,8 @@ impl Mirror {
     #[inline]
     pub fn prefetch_hint(&self, offset: u64, write: bool, mut visit: impl FnMut(VolumeDisk, ChunkRef, u16)) {
         let place = self.config.geometry.piece(offset / BLOCK as u64, 1);
-        let Some(chunk) = self.chunks.get(place.chunk as usize) else {
+        let c = ChunkNo(place.chunk);
+        let Some(chunk) = self.chunks.get(c) else {
             return;
         };
         let mut slots = chunk.readable();
@@ -23,7 +25,7 @@ impl Mirror {
             let slot = slots.trailing_zeros() as u8;
             slots &= slots - 1;
             let disk = VolumeDisk(chunk.slots[usize::from(slot)].disk);
-            visit(disk, self.chunk_ref(place.chunk, slot), place.extent);
+            visit(disk, self.chunk_ref(c, slot), place.extent);
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::geometry::follows_in_run;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, block_mask};
 use crate::mirror::parts::chunk::slots;
 use crate::mirror::parts::disk::FAR;
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::mirror::parts::piece::{Found, PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError};
@@ -16,7 +17,7 @@ const FAR_IF_LARGE: u32 = 160;
 
 impl Mirror {
     #[inline(never)]
-    pub(super) fn send_read(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(super) fn send_read(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].out > 0 {
             return;
         }
@@ -26,13 +27,13 @@ impl Mirror {
         let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
         let (mut candidates, suspect) = (self.sources(p), self.suspect_disk.take());
         if planted::on(Bug::ReadFromStale) {
-            candidates |= self.chunks[c as usize].reachable & !tried;
+            candidates |= self.chunks[c].reachable & !tried;
         }
-        let disk_of = |slot: u8| self.chunks[c as usize].slots[usize::from(slot)].disk;
+        let disk_of = |slot: u8| self.chunks[c].slots[usize::from(slot)].disk;
         let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
         let same = self.disk_of_run(p).or(suspect).and_then(slot_on);
         let Some(slot) = same.or_else(|| self.least_loaded_with(c, candidates, self.far_for(p))) else {
-            if self.chunks[c as usize].all_asked(tried) && !self.compare_first(p) {
+            if self.chunks[c].all_asked(tried) && !self.compare_first(p) {
                 self.finish(p, Some(OpError::Io), out);
             }
             // Otherwise the piece waits for a replica, for its region, or for its timeout.
@@ -67,7 +68,7 @@ impl Mirror {
 
     /// The disk that was just asked for the extent before this piece. It can read both in one device operation.
     #[inline]
-    pub(in crate::mirror) fn disk_of_run(&self, p: u32) -> Option<u16> {
+    pub(in crate::mirror) fn disk_of_run(&self, p: PieceId) -> Option<u16> {
         let (piece, (op, extent, disk)) = (&self.pieces[p], self.last_read);
         let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
         follows.then_some(disk)
@@ -75,9 +76,9 @@ impl Mirror {
 
     /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may
     /// have them, so the piece is requeued behind a resync, at most once. Returns whether it was requeued.
-    pub(super) fn compare_first(&mut self, p: u32) -> bool {
+    pub(super) fn compare_first(&mut self, p: PieceId) -> bool {
         let (c, region) = self.pieces[p].place();
-        let equal = self.chunks[c as usize].equal(region);
+        let equal = self.chunks[c].equal(region);
         if equal == 0 || std::mem::replace(&mut self.pieces[p].compared, true) {
             return false;
         }
@@ -88,9 +89,9 @@ impl Mirror {
 
     /// The replicas to try next. After `compare_first` they include rebuilding ones, because the in-sync ones may not
     /// have retained the repaired data.
-    pub(super) fn sources(&self, p: u32) -> u8 {
+    pub(super) fn sources(&self, p: PieceId) -> u8 {
         let (c, region) = self.pieces[p].place();
-        let (chunk, piece) = (&self.chunks[c as usize], &self.pieces[p]);
+        let (chunk, piece) = (&self.chunks[c], &self.pieces[p]);
         match chunk.readable() & !piece.tried {
             0 if piece.compared && chunk.all_asked(piece.tried) => chunk.equal(region) & !piece.tried,
             in_sync => in_sync,
@@ -98,7 +99,7 @@ impl Mirror {
     }
 
     /// Requeues the piece, to read all of its blocks again.
-    fn read_again(&mut self, p: u32) {
+    fn read_again(&mut self, p: PieceId) {
         let piece = &mut self.pieces[p];
         (piece.again, piece.tried) = (false, 0);
         piece.bad = block_mask(piece.first, piece.count);
@@ -109,13 +110,13 @@ impl Mirror {
 
     /// The candidate whose disk has the fewest outstanding requests.
     #[inline]
-    pub(in crate::mirror) fn least_loaded(&self, c: u32, candidates: u8) -> Option<u8> {
+    pub(in crate::mirror) fn least_loaded(&self, c: ChunkNo, candidates: u8) -> Option<u8> {
         self.least_loaded_with(c, candidates, FAR)
     }
 
     /// The requests that the network counts for, in the choice of a replica for this piece.
     #[inline]
-    pub(in crate::mirror) fn far_for(&self, p: u32) -> u32 {
+    pub(in crate::mirror) fn far_for(&self, p: PieceId) -> u32 {
         let op = &self.ops[self.pieces[p].op as usize];
         if op.end - op.first > BLOCKS_PER_EXTENT as u64 {
             FAR_IF_LARGE
@@ -125,12 +126,12 @@ impl Mirror {
     }
 
     #[inline]
-    fn least_loaded_with(&self, c: u32, mut candidates: u8, far: u32) -> Option<u8> {
+    fn least_loaded_with(&self, c: ChunkNo, mut candidates: u8, far: u32) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
             let slot = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
-            let disk = &self.disks[usize::from(self.chunks[c as usize].slots[usize::from(slot)].disk)];
+            let disk = &self.disks[usize::from(self.chunks[c].slots[usize::from(slot)].disk)];
             let load = disk.out + disk.direct + disk.handicap(far);
             if best.is_none_or(|(least, _)| load < least) {
                 best = Some((load, slot));
@@ -143,7 +144,7 @@ impl Mirror {
     #[inline]
     pub(in crate::mirror) fn read_reply(
         &mut self,
-        p: u32,
+        p: PieceId,
         masks: (BlockMask, BlockMask, BlockMask, BlockMask),
         out: &mut Vec<Effect>,
     ) {
@@ -163,7 +164,7 @@ impl Mirror {
     }
 
     /// Asks for the blocks that a read still lacks after an answer, or ends it.
-    pub(in crate::mirror) fn take_found(&mut self, p: u32, found: Found, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn take_found(&mut self, p: PieceId, found: Found, out: &mut Vec<Effect>) {
         let Found {
             asked,
             holes,
@@ -218,7 +219,7 @@ impl Mirror {
         }
         // A newer owner may have sealed a replica before this read completed. Before it writes, a newer owner seals at
         // least one replica that is required here, so asking all of them after the read detects it.
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let required = chunk.in_sync | chunk.pending;
         self.confirms = self.confirms.wrapping_add(1);
         let piece = &mut self.pieces[p];
@@ -227,9 +228,9 @@ impl Mirror {
     }
 
     /// Asks the replicas that have not confirmed yet.
-    fn confirm(&mut self, p: u32, out: &mut Vec<Effect>) {
+    fn confirm(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let c = self.pieces[p].chunk;
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let (required, lost) = (chunk.in_sync | chunk.pending, chunk.lost);
         let piece = &mut self.pieces[p];
         piece.need &= required;
@@ -263,7 +264,7 @@ impl Mirror {
             return;
         }
         let c = piece.chunk;
-        let (chunk, bit) = (&self.chunks[c as usize], 1 << slot);
+        let (chunk, bit) = (&self.chunks[c], 1 << slot);
         let present = chunk.slots[usize::from(slot)].incarnation == pending.incarnation;
         let good = present && chunk.lost & bit == 0 && reply == Some(Reply::Done);
         if present {
@@ -281,7 +282,7 @@ impl Mirror {
     pub fn set_leased(&mut self, leased: bool, out: &mut Vec<Effect>) {
         self.leased = leased;
         if leased {
-            for p in 0..self.pieces.len() {
+            for p in self.pieces.ids() {
                 let piece = &self.pieces[p];
                 if self.pieces.is_used(p) && piece.stage == Stage::Confirming && !piece.again {
                     // Its confirmations are not needed any more.
@@ -298,7 +299,7 @@ impl Mirror {
     }
 
     /// The first run of blocks that a read still lacks.
-    pub(in crate::mirror) fn missing_run(&self, p: u32) -> BlockMask {
+    pub(in crate::mirror) fn missing_run(&self, p: PieceId) -> BlockMask {
         let bad = self.pieces[p].bad;
         let first = bad.trailing_zeros();
         let count = (!(bad >> first)).trailing_zeros();
@@ -306,12 +307,12 @@ impl Mirror {
     }
 
     /// Has the replicas of a region verified. Its chunk must be loaded.
-    pub(in crate::mirror) fn check_region(&mut self, (c, region): (u32, u8)) {
-        self.chunks[c as usize].check |= 1 << region;
+    pub(in crate::mirror) fn check_region(&mut self, (c, region): (ChunkNo, u8)) {
+        self.chunks[c].check |= 1 << region;
         self.queue_work(c);
     }
 
-    fn zero_runs(&mut self, p: u32, mut holes: BlockMask, out: &mut Vec<Effect>) {
+    fn zero_runs(&mut self, p: PieceId, mut holes: BlockMask, out: &mut Vec<Effect>) {
         let first = self.pieces[p].first;
         let data = self.piece_data(p);
         while holes != 0 {
@@ -326,7 +327,7 @@ impl Mirror {
     }
 
     /// Checks a piece again after the replicas of its chunk changed.
-    pub(in crate::mirror) fn recheck_piece(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn recheck_piece(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         match (self.pieces[p].kind, self.pieces[p].stage) {
             (_, Stage::Confirming) if !self.pieces[p].again => self.confirm(p, out),
             // A resync may replace the data that was read.

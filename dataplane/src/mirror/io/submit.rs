@@ -7,6 +7,7 @@ use crate::geometry::Piece as Place;
 use crate::ids::{BLOCK, block_mask};
 use crate::memory::Payload;
 use crate::mirror::parts::edge_memory::{HEAD, TAIL};
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::mirror::parts::piece::{Op, Piece, PieceKind, Stage};
 use crate::mirror::{Effect, Mirror, OpError, OpId, OpKind, Phase, WINDOW};
 use crate::replica::copy_crcs;
@@ -134,17 +135,18 @@ impl Mirror {
             OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => PieceKind::Zero,
         };
         let p = self.pieces.take();
-        self.load(place.chunk);
-        let chunk = &mut self.chunks[place.chunk as usize];
+        let c = ChunkNo(place.chunk);
+        self.load(c);
+        let chunk = &mut self.chunks[c];
         chunk.pieces += 1;
         if !chunk.ready {
             // An operation now waits for the chunk, which raises its priority.
-            self.touch(place.chunk);
+            self.touch(c);
         }
         let piece = &mut self.pieces[p];
         *piece = Piece {
             op: id,
-            chunk: place.chunk,
+            chunk: c,
             extent: place.extent,
             first: place.first,
             count: place.count,
@@ -163,7 +165,7 @@ impl Mirror {
     }
 
     /// Starts the I/O of a piece that holds its blocks.
-    pub(in crate::mirror) fn run(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn run(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].stage != Stage::Ready {
             return;
         }
@@ -174,7 +176,7 @@ impl Mirror {
         if self.is_withheld(c) {
             return self.finish(p, Some(OpError::Io), out);
         }
-        if !self.chunks[c as usize].ready {
+        if !self.chunks[c].ready {
             // The replicas were lost and came back since the piece took its blocks.
             self.step_back(p);
             return self.recheck_region(c, region);

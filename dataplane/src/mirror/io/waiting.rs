@@ -1,5 +1,6 @@
 //! Tells what the operations in flight are waiting for at this instant.
 
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Backlog, Mirror, OpKind, VolumeDisk, Wait};
@@ -10,7 +11,7 @@ impl Mirror {
     /// background work.
     pub fn sample_waits(&self, time: u64, mut report: impl FnMut(Wait, u64)) {
         let is_rebuild = self.backlog().is_some_and(Backlog::is_rebuild);
-        let time_of = |p: u32| time / u64::from(self.ops[self.pieces[p].op as usize].left.max(1));
+        let time_of = |p: PieceId| time / u64::from(self.ops[self.pieces[p].op as usize].left.max(1));
         for pending in self.requests.iter() {
             let disk = VolumeDisk(pending.disk);
             match pending.purpose {
@@ -29,7 +30,11 @@ impl Mirror {
             }
         }
         let (mut decoding, mut preparing) = (0, 0);
-        for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p) && self.pieces[p].out == 0) {
+        for p in self
+            .pieces
+            .ids()
+            .filter(|&p| self.pieces.is_used(p) && self.pieces[p].out == 0)
+        {
             match self.wait_of(p, is_rebuild) {
                 _ if self.pieces[p].decoder.is_some() => decoding += time_of(p),
                 Wait::Other(Cause::Replicas) => preparing += time_of(p),
@@ -74,9 +79,9 @@ impl Mirror {
     }
 
     /// What a piece without a request waits for.
-    fn wait_of(&self, p: u32, is_rebuild: bool) -> Wait {
+    fn wait_of(&self, p: PieceId, is_rebuild: bool) -> Wait {
         let piece = &self.pieces[p];
-        let (chunk, region) = (&self.chunks[piece.chunk as usize], piece.place().1);
+        let (chunk, region) = (&self.chunks[piece.chunk], piece.place().1);
         let is_held = chunk.hold() >> region & 1 != 0;
         Wait::Other(match piece.stage {
             Stage::Flushing => return Wait::Disk(VolumeDisk(piece.flush_disk)),

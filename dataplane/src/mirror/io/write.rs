@@ -2,6 +2,7 @@
 
 use crate::ids::Version;
 use crate::mirror::parts::chunk::ReplicaFault;
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpError, OpKind};
@@ -9,9 +10,9 @@ use crate::planted::{self, Bug};
 use crate::replica::{Cover, Request};
 
 impl Mirror {
-    pub(super) fn send_write(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(super) fn send_write(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let (chunk, region) = self.pieces[p].place();
-        let chunk = &mut self.chunks[chunk as usize];
+        let chunk = &mut self.chunks[chunk];
         let (need, send) = chunk.targets(region);
         chunk.shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresWrite)) << region);
         self.pieces[p].need = need;
@@ -22,7 +23,7 @@ impl Mirror {
     }
 
     #[inline(always)]
-    fn epoch_of(&self, p: u32) -> Version {
+    fn epoch_of(&self, p: PieceId) -> Version {
         if self.coding.is_on {
             self.coded_epoch(p)
         } else {
@@ -30,7 +31,7 @@ impl Mirror {
         }
     }
 
-    fn send_to(&mut self, p: u32, slots: u8, out: &mut Vec<Effect>) {
+    fn send_to(&mut self, p: PieceId, slots: u8, out: &mut Vec<Effect>) {
         if slots == 0 {
             return;
         }
@@ -84,13 +85,13 @@ impl Mirror {
     }
 
     /// Completes, fails or resends a write after replies arrived or replicas changed.
-    pub(super) fn settle(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(super) fn settle(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         if self.pieces[p].stage != Stage::Sent || self.pieces[p].kind == PieceKind::Read {
             return;
         }
         let (c, region) = self.pieces[p].place();
-        let (required, _) = self.chunks[c as usize].targets(region);
-        let chunk = &self.chunks[c as usize];
+        let (required, _) = self.chunks[c].targets(region);
+        let chunk = &self.chunks[c];
         let (lost, in_sync, pending) = (chunk.lost, chunk.in_sync, chunk.pending);
         let counts = in_sync | pending | chunk.active;
         let piece = &mut self.pieces[p];
@@ -172,9 +173,9 @@ impl Mirror {
         }
     }
 
-    fn written(&mut self, p: u32, out: &mut Vec<Effect>) {
+    fn written(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let (c, region) = self.pieces[p].place();
-        if self.pieces[p].kind == PieceKind::Zero && self.chunks[c as usize].given_up >> region & 1 != 0 {
+        if self.pieces[p].kind == PieceKind::Zero && self.chunks[c].given_up >> region & 1 != 0 {
             // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
             // the given-up mark.
             self.check_region(self.pieces[p].place());
@@ -183,14 +184,14 @@ impl Mirror {
             self.flushes.note_zeros(self.pieces[p].version);
             self.sweep_later(c, region);
         }
-        if let Some(slot) = self.chunks[c as usize].sole()
+        if let Some(slot) = self.chunks[c].sole()
             && !planted::on(Bug::SoleCopyUnflushed)
         {
-            if self.chunks[c as usize].readable() == 0 {
+            if self.chunks[c].readable() == 0 {
                 // The replica was lost after it answered, perhaps with the write. It gets the write again on its return.
                 return self.unwritten(p);
             }
-            let disk = self.chunks[c as usize].slots[usize::from(slot)].disk;
+            let disk = self.chunks[c].slots[usize::from(slot)].disk;
             let want = self.flushes.seq();
             // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {
@@ -206,9 +207,9 @@ impl Mirror {
 
     /// The only replica of a write was lost before it was flushed: the write is sent again.
     #[cold]
-    pub(in crate::mirror) fn unwritten(&mut self, p: u32) {
+    pub(in crate::mirror) fn unwritten(&mut self, p: PieceId) {
         let (c, region) = self.pieces[p].place();
-        let (need, _) = self.chunks[c as usize].targets(region);
+        let (need, _) = self.chunks[c].targets(region);
         let piece = &mut self.pieces[p];
         (piece.stage, piece.need, piece.acked) = (Stage::Sent, need, 0);
     }

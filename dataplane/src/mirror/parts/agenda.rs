@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::chunk::ChangeKind;
+use super::index::ChunkNo;
 use super::set::{ChunkSet, Turns};
 
 /// Limit of replicas that are created at the same time. Replicas that an operation waits for do not count.
@@ -38,7 +39,7 @@ pub(crate) struct Agenda {
     /// Chunks with a replica that can be recreated only after old requests to it have ended.
     pub(crate) blocked: ChunkSet,
     /// Chunks that wait for a deadline, as (deadline, chunk).
-    pub(crate) later: BTreeSet<(u64, u32)>,
+    pub(crate) later: BTreeSet<(u64, ChunkNo)>,
     /// A chunk changed since `recheck_all` last ran. `changed_in_use` is the same for chunks with operations in flight.
     pub(crate) changed: bool,
     pub(crate) changed_in_use: bool,

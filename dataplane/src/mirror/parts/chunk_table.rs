@@ -1,16 +1,20 @@
 //! The loaded chunks by number. `load` explains which chunks are loaded.
 
 use super::chunk::Chunk;
-use super::slab::{NIL, Slab};
+use super::index::{ChunkNo, Number, Table};
+use super::slab::Slab;
+
+/// The place of a chunk that is not loaded.
+const NIL: u32 = u32::MAX;
 
 /// The table of loaded chunks. Test builds count every access.
 #[derive(Debug, Default)]
 pub(crate) struct Chunks {
     /// Index of each chunk in `loaded`, or [`NIL`].
-    places: Vec<u32>,
-    loaded: Slab<Chunk>,
+    places: Table<ChunkNo, u32>,
+    loaded: Slab<u32, Chunk>,
     /// The chunk number at each index of `loaded`, and the index that `next_loaded` visits next.
-    numbers: Vec<u32>,
+    numbers: Vec<ChunkNo>,
     next: u32,
     #[cfg(test)]
     pub(crate) looks: std::cell::Cell<u64>,
@@ -27,35 +31,40 @@ impl Chunks {
         self.places.len()
     }
 
+    /// The numbers of all chunks, loaded or not.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ChunkNo> + use<> {
+        self.places.ids()
+    }
+
     /// Sets the number of chunks.
     pub(crate) fn grow(&mut self, len: usize) {
-        self.places.resize(len, NIL);
+        self.places.grow(len, || NIL);
     }
 
     #[inline]
-    pub(crate) fn is_loaded(&self, c: u32) -> bool {
-        self.places[c as usize] != NIL
+    pub(crate) fn is_loaded(&self, c: ChunkNo) -> bool {
+        self.places[c] != NIL
     }
 
     pub(crate) fn loaded(&self) -> u32 {
         self.loaded.live() as u32
     }
 
-    pub(crate) fn load(&mut self, c: u32, chunk: Chunk) {
+    pub(crate) fn load(&mut self, c: ChunkNo, chunk: Chunk) {
         self.count();
         let place = self.loaded.take();
         self.loaded[place] = chunk;
-        self.numbers.resize(self.loaded.len() as usize, NIL);
-        (self.numbers[place as usize], self.places[c as usize]) = (c, place);
+        self.numbers.resize(self.loaded.len() as usize, c);
+        (self.numbers[place as usize], self.places[c]) = (c, place);
     }
 
-    pub(crate) fn unload(&mut self, c: u32) {
-        let place = std::mem::replace(&mut self.places[c as usize], NIL);
+    pub(crate) fn unload(&mut self, c: ChunkNo) {
+        let place = std::mem::replace(&mut self.places[c], NIL);
         self.loaded.give(place);
     }
 
     /// Advances a round-robin cursor over `loaded` and returns the chunk there, if any.
-    pub(crate) fn next_loaded(&mut self) -> Option<u32> {
+    pub(crate) fn next_loaded(&mut self) -> Option<ChunkNo> {
         let place = self.next % self.loaded.len().max(1);
         self.next = place + 1;
         self.loaded.is_used(place).then(|| self.numbers[place as usize])
@@ -63,24 +72,24 @@ impl Chunks {
 
     /// The chunk, if it is loaded.
     #[inline]
-    pub(crate) fn get(&self, c: usize) -> Option<&Chunk> {
-        let place = *self.places.get(c)?;
+    pub(crate) fn get(&self, c: ChunkNo) -> Option<&Chunk> {
+        let place = *self.places.get(c.to_usize())?;
         (place != NIL).then(|| &self[c])
     }
 }
 
-impl std::ops::Index<usize> for Chunks {
+impl std::ops::Index<ChunkNo> for Chunks {
     type Output = Chunk;
     #[inline(always)]
-    fn index(&self, c: usize) -> &Chunk {
+    fn index(&self, c: ChunkNo) -> &Chunk {
         self.count();
         &self.loaded[self.places[c]]
     }
 }
 
-impl std::ops::IndexMut<usize> for Chunks {
+impl std::ops::IndexMut<ChunkNo> for Chunks {
     #[inline]
-    fn index_mut(&mut self, c: usize) -> &mut Chunk {
+    fn index_mut(&mut self, c: ChunkNo) -> &mut Chunk {
         self.count();
         &mut self.loaded[self.places[c]]
     }

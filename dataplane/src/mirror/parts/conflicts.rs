@@ -14,19 +14,20 @@ use std::collections::VecDeque;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, block_mask};
 use crate::planted::{self, Bug};
 
+use super::index::{ChunkNo, PieceId};
 use super::piece::{Piece, PieceKind, Stage};
-use super::slab::{NIL, Slab};
+use super::slab::Slab;
 
-type Pieces = Slab<Piece>;
+type Pieces = Slab<PieceId, Piece>;
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     /// Key plus one; zero: free.
     key: u64,
     /// Pieces that hold blocks, and those that wait: lists through [`Piece::next`].
-    active: u32,
-    wait_head: u32,
-    wait_tail: u32,
+    active: PieceId,
+    wait_head: PieceId,
+    wait_tail: PieceId,
     /// Blocks that are held.
     writes: BlockMask,
     reads: BlockMask,
@@ -34,9 +35,9 @@ struct Entry {
 
 const FREE: Entry = Entry {
     key: 0,
-    active: NIL,
-    wait_head: NIL,
-    wait_tail: NIL,
+    active: PieceId::NONE,
+    wait_head: PieceId::NONE,
+    wait_tail: PieceId::NONE,
     writes: 0,
     reads: 0,
 };
@@ -50,8 +51,8 @@ struct Table {
 
 impl Table {
     #[inline]
-    fn key(chunk: u32, extent: u16) -> u64 {
-        (u64::from(chunk) << 16 | u64::from(extent)) + 1
+    fn key(chunk: ChunkNo, extent: u16) -> u64 {
+        (u64::from(chunk.0) << 16 | u64::from(extent)) + 1
     }
 
     #[inline]
@@ -60,7 +61,7 @@ impl Table {
     }
 
     #[inline]
-    fn find(&self, chunk: u32, extent: u16) -> Option<usize> {
+    fn find(&self, chunk: ChunkNo, extent: u16) -> Option<usize> {
         if self.entries.is_empty() {
             return None;
         }
@@ -76,7 +77,7 @@ impl Table {
     }
 
     #[inline]
-    fn find_or_add(&mut self, chunk: u32, extent: u16) -> usize {
+    fn find_or_add(&mut self, chunk: ChunkNo, extent: u16) -> usize {
         if self.live * 2 >= self.entries.len() {
             self.grow();
         }
@@ -150,8 +151,8 @@ fn conflicts(writes: BlockMask, reads: BlockMask, kind: PieceKind, mask: BlockMa
     }
 }
 
-fn conflicts_with_waiting(pieces: &Pieces, mut w: u32, kind: PieceKind, mask: BlockMask) -> bool {
-    while w != NIL {
+fn conflicts_with_waiting(pieces: &Pieces, mut w: PieceId, kind: PieceKind, mask: BlockMask) -> bool {
+    while w != PieceId::NONE {
         let other = &pieces[w];
         if blocks(other) & mask != 0 && !(kind == PieceKind::Read && other.kind == PieceKind::Read) {
             let bug = if kind == PieceKind::Read {
@@ -174,12 +175,12 @@ fn extents(region: u8) -> std::ops::Range<u16> {
 #[derive(Debug, Default)]
 pub(crate) struct Conflicts {
     table: Table,
-    runnable: VecDeque<u32>,
+    runnable: VecDeque<PieceId>,
 }
 
 impl Conflicts {
     #[inline]
-    pub(crate) fn next_runnable(&mut self) -> Option<u32> {
+    pub(crate) fn next_runnable(&mut self) -> Option<PieceId> {
         self.runnable.pop_front()
     }
 
@@ -190,28 +191,29 @@ impl Conflicts {
 
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     #[inline(always)]
-    pub(crate) fn enter(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
+    pub(crate) fn enter(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
         let piece = &pieces[p];
         let (kind, mask) = (piece.kind, blocks(piece));
         let i = self.table.find_or_add(piece.chunk, piece.extent);
         let entry = self.table.entries[i];
         let free = !held
             && (!conflicts(entry.writes, entry.reads, kind, mask)
-                && (entry.wait_head == NIL || !conflicts_with_waiting(pieces, entry.wait_head, kind, mask))
+                && (entry.wait_head == PieceId::NONE
+                    || !conflicts_with_waiting(pieces, entry.wait_head, kind, mask))
                 || planted::on(Bug::EdgesWithoutLock) && piece.has_edges());
         if free {
             return self.take_blocks(pieces, i, p);
         }
-        (pieces[p].stage, pieces[p].next) = (Stage::Waiting, NIL);
+        (pieces[p].stage, pieces[p].next) = (Stage::Waiting, PieceId::NONE);
         match entry.wait_head {
-            NIL => self.table.entries[i].wait_head = p,
+            PieceId::NONE => self.table.entries[i].wait_head = p,
             _ => pieces[entry.wait_tail].next = p,
         }
         self.table.entries[i].wait_tail = p;
     }
 
     #[inline]
-    fn take_blocks(&mut self, pieces: &mut Pieces, i: usize, p: u32) {
+    fn take_blocks(&mut self, pieces: &mut Pieces, i: usize, p: PieceId) {
         let entry = &mut self.table.entries[i];
         let piece = &mut pieces[p];
         piece.next = entry.active;
@@ -227,7 +229,7 @@ impl Conflicts {
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
     #[inline(always)]
-    pub(crate) fn leave(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
+    pub(crate) fn leave(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
         let (i, _) = self.drop_blocks(pieces, p);
         self.wake_entry(pieces, i, held);
     }
@@ -235,15 +237,15 @@ impl Conflicts {
     /// Removes the piece from the lock holders of its extent and recomputes the masks of held blocks. Returns the index
     /// of the entry, and whether the piece was a holder.
     #[inline(always)]
-    fn drop_blocks(&mut self, pieces: &mut Pieces, p: u32) -> (usize, bool) {
+    fn drop_blocks(&mut self, pieces: &mut Pieces, p: PieceId) -> (usize, bool) {
         let i = self
             .table
             .find(pieces[p].chunk, pieces[p].extent)
             .expect("a piece that holds blocks has an entry");
         let entry = &mut self.table.entries[i];
         (entry.writes, entry.reads) = (0, 0);
-        let (mut at, mut before, mut held) = (entry.active, NIL, false);
-        while at != NIL {
+        let (mut at, mut before, mut held) = (entry.active, PieceId::NONE, false);
+        while at != PieceId::NONE {
             let next = pieces[at].next;
             held |= at == p;
             if at != p {
@@ -253,7 +255,7 @@ impl Conflicts {
                     entry.writes |= blocks(&pieces[at]);
                 }
                 before = at;
-            } else if before == NIL {
+            } else if before == PieceId::NONE {
                 entry.active = next;
             } else {
                 pieces[before].next = next;
@@ -264,7 +266,7 @@ impl Conflicts {
     }
 
     /// Makes the waiting pieces of an extent runnable if they no longer conflict.
-    pub(crate) fn wake(&mut self, pieces: &mut Pieces, chunk: u32, extent: u16, held: bool) {
+    pub(crate) fn wake(&mut self, pieces: &mut Pieces, chunk: ChunkNo, extent: u16, held: bool) {
         if let Some(i) = self.table.find(chunk, extent) {
             self.wake_entry(pieces, i, held);
         }
@@ -274,11 +276,11 @@ impl Conflicts {
     #[inline(always)]
     fn wake_entry(&mut self, pieces: &mut Pieces, i: usize, held: bool) {
         let entry = &self.table.entries[i];
-        if entry.wait_head != NIL && !held {
+        if entry.wait_head != PieceId::NONE && !held {
             self.wake_waiting(pieces, i);
         }
         let entry = &self.table.entries[i];
-        if entry.active == NIL && entry.wait_head == NIL {
+        if entry.active == PieceId::NONE && entry.wait_head == PieceId::NONE {
             self.table.remove(i);
         }
     }
@@ -287,8 +289,8 @@ impl Conflicts {
     fn wake_waiting(&mut self, pieces: &mut Pieces, i: usize) {
         let entry = &self.table.entries[i];
         let (mut writes, mut reads) = (entry.writes, entry.reads);
-        let (mut at, mut before) = (entry.wait_head, NIL);
-        while at != NIL {
+        let (mut at, mut before) = (entry.wait_head, PieceId::NONE);
+        while at != PieceId::NONE {
             let next = pieces[at].next;
             let (kind, mask) = (pieces[at].kind, blocks(&pieces[at]));
             let stays = conflicts(writes, reads, kind, mask);
@@ -307,10 +309,10 @@ impl Conflicts {
         }
     }
 
-    fn unlink_waiting(&mut self, pieces: &mut Pieces, i: usize, before: u32, at: u32) {
+    fn unlink_waiting(&mut self, pieces: &mut Pieces, i: usize, before: PieceId, at: PieceId) {
         let (entry, next) = (&mut self.table.entries[i], pieces[at].next);
         match before {
-            NIL => entry.wait_head = next,
+            PieceId::NONE => entry.wait_head = next,
             before => pieces[before].next = next,
         }
         if entry.wait_tail == at {
@@ -319,14 +321,14 @@ impl Conflicts {
     }
 
     /// Removes a waiting piece from its queue and wakes the pieces that it blocked.
-    pub(crate) fn stop_waiting(&mut self, pieces: &mut Pieces, p: u32, held: bool) {
+    pub(crate) fn stop_waiting(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
         let i = self
             .table
             .find(pieces[p].chunk, pieces[p].extent)
             .expect("a piece that waits has an entry");
-        let (mut at, mut before) = (self.table.entries[i].wait_head, NIL);
+        let (mut at, mut before) = (self.table.entries[i].wait_head, PieceId::NONE);
         while at != p {
-            assert_ne!(at, NIL, "a piece that waits is in its extent's list");
+            assert_ne!(at, PieceId::NONE, "a piece that waits is in its extent's list");
             before = at;
             at = pieces[at].next;
         }
@@ -335,13 +337,13 @@ impl Conflicts {
     }
 
     /// Unlocks the piece's blocks and puts it at the front of the wait queue.
-    pub(crate) fn step_back(&mut self, pieces: &mut Pieces, p: u32) {
+    pub(crate) fn step_back(&mut self, pieces: &mut Pieces, p: PieceId) {
         let (i, held) = self.drop_blocks(pieces, p);
         // Queueing a piece twice would create a cycle, and the next walk of the list would never end.
         assert!(held, "a piece that steps back holds blocks of its extent");
         let entry = &mut self.table.entries[i];
         (pieces[p].next, pieces[p].stage) = (entry.wait_head, Stage::Waiting);
-        if entry.wait_head == NIL {
+        if entry.wait_head == PieceId::NONE {
             entry.wait_tail = p;
         }
         entry.wait_head = p;
@@ -349,22 +351,22 @@ impl Conflicts {
 
     /// Whether a piece writes the extent, or waits for it.
     #[inline]
-    pub(crate) fn is_changing(&self, chunk: u32, extent: u16) -> bool {
+    pub(crate) fn is_changing(&self, chunk: ChunkNo, extent: u16) -> bool {
         self.table.find(chunk, extent).is_some_and(|i| {
             let entry = &self.table.entries[i];
-            entry.writes != 0 || entry.wait_head != NIL
+            entry.writes != 0 || entry.wait_head != PieceId::NONE
         })
     }
 
     /// Whether no piece holds a block of the region.
-    pub(crate) fn is_region_free(&self, chunk: u32, region: u8) -> bool {
+    pub(crate) fn is_region_free(&self, chunk: ChunkNo, region: u8) -> bool {
         let mut entries = extents(region).filter_map(|extent| self.table.find(chunk, extent));
-        entries.all(|i| self.table.entries[i].active == NIL)
+        entries.all(|i| self.table.entries[i].active == PieceId::NONE)
     }
 
     /// Whether a piece waits in the region.
-    pub(crate) fn is_region_wanted(&self, chunk: u32, region: u8) -> bool {
+    pub(crate) fn is_region_wanted(&self, chunk: ChunkNo, region: u8) -> bool {
         let mut entries = extents(region).filter_map(|extent| self.table.find(chunk, extent));
-        entries.any(|i| self.table.entries[i].wait_head != NIL)
+        entries.any(|i| self.table.entries[i].wait_head != PieceId::NONE)
     }
 }

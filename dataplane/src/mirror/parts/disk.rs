@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use super::chunk::Slot;
+use super::index::ChunkNo;
 use super::limits::FULL;
 use super::set::ChunkSet;
 use crate::ids::{BootId, DiskUuid, PowerId, Version};
@@ -130,7 +131,7 @@ pub(crate) struct Disk {
     /// The disk was lost while it had acknowledged, unflushed writes.
     pub(crate) lost_unflushed: bool,
     /// Chunk and incarnation of its replicas that may be old copies without a slot. They may get one again.
-    pub(crate) unassigned: BTreeSet<(u32, u32)>,
+    pub(crate) unassigned: BTreeSet<(ChunkNo, u32)>,
     pub(crate) room: Room,
 }
 
@@ -275,7 +276,7 @@ impl Found {
     }
 
     pub(crate) fn add(&mut self, held: &Held) {
-        self.held.insert(held.chunk.key.chunk);
+        self.held.insert(ChunkNo(held.chunk.key.chunk));
         if held.doubtful != 0 || held.suspect {
             self.marked.push(*held);
         }
@@ -285,10 +286,13 @@ impl Found {
         self.marked.sort_unstable_by_key(|held| held.chunk.key.chunk);
     }
 
-    pub(crate) fn tell(&self, c: u32, slot: &mut Slot) {
+    pub(crate) fn tell(&self, c: ChunkNo, slot: &mut Slot) {
         // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given up.
         slot.present = self.held.contains(c) && !slot.begins_lost;
-        if let Ok(at) = self.marked.binary_search_by_key(&c, |held| held.chunk.key.chunk) {
+        if let Ok(at) = self
+            .marked
+            .binary_search_by_key(&c.0, |held| held.chunk.key.chunk)
+        {
             (slot.doubtful, slot.suspect) = (self.marked[at].doubtful, self.marked[at].suspect);
             slot.last_write = if slot.doubtful != 0 { self.seq } else { 0 };
         }

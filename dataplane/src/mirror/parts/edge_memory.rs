@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::index::PieceId;
 use crate::memory::{Arena, Payload};
 
 /// Edges of an unaligned write, as a mask: the block it begins in, and the block it ends in.
@@ -23,7 +24,7 @@ pub(crate) struct EdgeMemory {
     pairs: u16,
     free: Vec<u16>,
     /// Pieces that wait for a pair, in order.
-    waiting: VecDeque<u32>,
+    waiting: VecDeque<PieceId>,
     /// Pairs that a late read may still write to.
     late: u16,
 }
@@ -79,16 +80,16 @@ impl EdgeMemory {
         self.groups[group].bytes_mut(page, 1).fill(0);
     }
 
-    pub(crate) fn wait(&mut self, piece: u32) {
+    pub(crate) fn wait(&mut self, piece: PieceId) {
         self.waiting.push_back(piece);
     }
 
-    pub(crate) fn stop_waiting(&mut self, piece: u32) {
+    pub(crate) fn stop_waiting(&mut self, piece: PieceId) {
         self.waiting.retain(|&waiting| waiting != piece);
     }
 
     /// Dequeues the next piece that waits for a pair.
-    pub(crate) fn next_waiting(&mut self) -> Option<u32> {
+    pub(crate) fn next_waiting(&mut self) -> Option<PieceId> {
         self.waiting.pop_front()
     }
 

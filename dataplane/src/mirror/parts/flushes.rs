@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 
+use super::index::PieceId;
 use crate::ids::Version;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +35,7 @@ pub(crate) struct Flushes {
     /// fail, or else the next flush does.
     lost: u64,
     /// Written pieces that wait for a flush of their only replica.
-    pieces: VecDeque<u32>,
+    pieces: VecDeque<PieceId>,
 }
 
 impl Default for Flushes {
@@ -178,11 +179,11 @@ impl Flushes {
     }
 
     /// Queues a piece that waits for a flush of its only replica.
-    pub(crate) fn add_piece(&mut self, piece: u32) {
+    pub(crate) fn add_piece(&mut self, piece: PieceId) {
         self.pieces.push_back(piece);
     }
 
-    pub(crate) fn remove_piece(&mut self, piece: u32) {
+    pub(crate) fn remove_piece(&mut self, piece: PieceId) {
         self.pieces.retain(|&waiting| waiting != piece);
     }
 
@@ -192,7 +193,7 @@ impl Flushes {
     }
 
     /// Takes the piece that has waited longest.
-    pub(crate) fn next_piece(&mut self) -> Option<u32> {
+    pub(crate) fn next_piece(&mut self) -> Option<PieceId> {
         self.pieces.pop_front()
     }
 }

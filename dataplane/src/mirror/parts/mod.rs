@@ -1,6 +1,6 @@
 //! The parts of a mirror. Each knows nothing of `Mirror`, and imports nothing from its other folders.
 //!
-//! * `types`, `limits`: the interface. `slab`, `set`: tables and sets of chunks.
+//! * `types`, `limits`: the interface. `index`, `slab`, `set`: typed indices, and the tables and sets that take them.
 //! * `piece`: operations and their pieces. `conflicts`: block locks. `write_order`: writes in flight. `edge_memory`:
 //!   memory for the edge blocks of unaligned writes. `timeouts`: the timeout of operations.
 //! * `disk`: disks. `requests`: requests to them. `flushes`: durability and flush waiters. `versions`: versions of
@@ -19,6 +19,7 @@ pub(crate) mod deadline;
 pub(super) mod disk;
 pub(super) mod edge_memory;
 pub(super) mod flushes;
+pub(super) mod index;
 pub(super) mod limits;
 pub(super) mod piece;
 pub(super) mod plan;

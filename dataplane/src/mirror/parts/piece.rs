@@ -6,7 +6,7 @@
 use std::ops::{Deref, DerefMut};
 
 use super::edge_memory::NO_PAIR;
-use super::slab::NIL;
+use super::index::{ChunkNo, PieceId};
 use super::types::{OpError, OpKind};
 use crate::checksum::Crc;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
@@ -59,7 +59,7 @@ pub(crate) struct Found {
 pub(crate) struct Piece {
     /// The operation that it is a part of.
     pub(crate) op: u32,
-    pub(crate) chunk: u32,
+    pub(crate) chunk: ChunkNo,
     pub(crate) extent: u16,
     /// Its first block in the extent, and the number of its blocks.
     pub(crate) first: u8,
@@ -124,15 +124,15 @@ pub(crate) struct Piece {
     pub(crate) edge_pair: u16,
     /// Identifies the current round of confirmations, so that replies to earlier rounds are ignored.
     pub(crate) turn: u32,
-    pub(crate) next: u32,
-    pub(crate) older: u32,
-    pub(crate) newer: u32,
+    pub(crate) next: PieceId,
+    pub(crate) older: PieceId,
+    pub(crate) newer: PieceId,
 }
 
 impl Piece {
     /// Its chunk and region.
     #[inline]
-    pub(crate) fn place(&self) -> (u32, u8) {
+    pub(crate) fn place(&self) -> (ChunkNo, u8) {
         let region = usize::from(self.extent) / EXTENTS_PER_REGION;
         (self.chunk, region as u8)
     }
@@ -168,7 +168,7 @@ impl Default for Piece {
     fn default() -> Self {
         Piece {
             op: 0,
-            chunk: 0,
+            chunk: ChunkNo::FIRST,
             extent: 0,
             first: 0,
             count: 1,
@@ -207,9 +207,9 @@ impl Default for Piece {
             edges_left: 0,
             edge_pair: NO_PAIR,
             turn: 0,
-            next: NIL,
-            older: NIL,
-            newer: NIL,
+            next: PieceId::NONE,
+            older: PieceId::NONE,
+            newer: PieceId::NONE,
         }
     }
 }

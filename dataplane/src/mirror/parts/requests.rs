@@ -6,6 +6,7 @@
 use crate::columns::HomeState;
 use crate::ids::Generation;
 
+use super::index::{ChunkNo, JobId, PieceId, TaskId};
 use super::slab::Slab;
 use super::types::RequestId;
 
@@ -21,7 +22,7 @@ pub(crate) enum Purpose {
         covers: u64,
     },
     Create {
-        chunk: u32,
+        chunk: ChunkNo,
         slot: u8,
         /// Progress of a `begins_lost` replica: the number of regions given up, plus one for the final `CreateChunk`.
         lost: u8,
@@ -30,17 +31,17 @@ pub(crate) enum Purpose {
     /// Only carries the stable version.
     Tell,
     Piece {
-        piece: u32,
+        piece: PieceId,
         slot: u8,
     },
     Edge {
-        piece: u32,
+        piece: PieceId,
         slot: u8,
         edge: u8,
     },
     /// A read of a column, or of a base from the replica with this index in its list. `edge` is zero unless it is for a write.
     Base {
-        piece: u32,
+        piece: PieceId,
         slot: u8,
         edge: u8,
     },
@@ -49,17 +50,17 @@ pub(crate) enum Purpose {
         pair: u16,
     },
     Confirm {
-        piece: u32,
+        piece: PieceId,
         slot: u8,
         turn: u32,
     },
     Task {
-        task: u16,
+        task: TaskId,
         step: Step,
     },
     /// A request of a visit or a mend.
     Job {
-        job: u16,
+        job: JobId,
         step: JobStep,
     },
     /// A flush of the stripes of several visits.
@@ -75,7 +76,7 @@ pub(crate) enum Purpose {
         column: u8,
     },
     Map {
-        chunk: u32,
+        chunk: ChunkNo,
     },
     Room,
     /// Looks for data in a base, for the probe with this index (`base_holes`).
@@ -104,7 +105,7 @@ pub(crate) enum JobStep {
     },
     /// A change of a replica's records.
     Change {
-        chunk: u32,
+        chunk: ChunkNo,
         slot: u8,
     },
     /// A flush or guard of a replica.
@@ -208,7 +209,7 @@ const PLACE_BITS: u32 = 20;
 const TURN_MAX: u16 = (1 << (u32::BITS - PLACE_BITS)) - 1;
 
 #[derive(Debug, Default)]
-pub(crate) struct Requests(Slab<Pending>);
+pub(crate) struct Requests(Slab<u32, Pending>);
 
 fn place(id: RequestId) -> u32 {
     id.0 & ((1 << PLACE_BITS) - 1)
@@ -264,7 +265,7 @@ impl Requests {
     }
 
     /// Detaches the outstanding edge reads from a piece that releases its pair of edge blocks.
-    pub(crate) fn make_late(&mut self, piece: u32, pair: u16) {
+    pub(crate) fn make_late(&mut self, piece: PieceId, pair: u16) {
         for i in 0..self.0.len() {
             if self.0.is_used(i)
                 && matches!(self.0[i].purpose, Purpose::Edge { piece: of, .. } | Purpose::Base { piece: of, .. } if of == piece)

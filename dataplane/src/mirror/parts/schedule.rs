@@ -2,6 +2,7 @@
 //!
 //! Times are in microseconds, because the largest volume needs more than one region per millisecond.
 
+use super::index::{ChunkNo, Number};
 use super::set::Turns;
 
 /// Most regions that are compared in a row.
@@ -9,15 +10,15 @@ const COMPARES_MAX: u64 = 1_024;
 
 /// Paces the routine comparison of regions that are not in doubt.
 #[derive(Debug)]
-pub(crate) struct Compares {
+pub(crate) struct Compares<N = ChunkNo> {
     /// Chunks with such regions.
-    pub(crate) chunks: Turns,
+    pub(crate) chunks: Turns<N>,
     /// How many comparisons may start now, and the time up to which this budget was accrued.
     left: u64,
     at: u64,
 }
 
-impl Compares {
+impl<N: Number + Default> Compares<N> {
     /// `paced`: regions wait until [`Compares::pace`] lets them begin.
     pub(crate) fn new(paced: bool) -> Self {
         Compares {

@@ -1,17 +1,23 @@
 //! Sets of chunk numbers that are visited in order.
 
-/// A set of chunk numbers: a bit for each, and a second level with a bit for each word that is not empty.
+use std::marker::PhantomData;
+
+use super::index::{ChunkNo, Number};
+
+/// A set of chunk numbers: a bit for each, and a second level with a bit for each word that is not empty. The coding
+/// keeps the numbers of columns in it, which are chunks to a store.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ChunkSet {
+pub(crate) struct ChunkSet<N = ChunkNo> {
     bits: Vec<u64>,
     any: Vec<u64>,
     len: u32,
+    members: PhantomData<N>,
 }
 
-impl ChunkSet {
+impl<N: Number> ChunkSet<N> {
     /// Returns true if `c` was not in the set.
-    pub(crate) fn insert(&mut self, c: u32) -> bool {
-        let (word, bit) = (c as usize / 64, 1 << (c % 64));
+    pub(crate) fn insert(&mut self, c: N) -> bool {
+        let (word, bit) = (c.to_usize() / 64, 1 << (c.to_u32() % 64));
         if word >= self.bits.len() {
             self.bits.resize(word + 1, 0);
             self.any.resize(word / 64 + 1, 0);
@@ -24,8 +30,8 @@ impl ChunkSet {
     }
 
     /// Returns true if `c` was in the set.
-    pub(crate) fn remove(&mut self, c: u32) -> bool {
-        let (word, bit) = (c as usize / 64, 1 << (c % 64));
+    pub(crate) fn remove(&mut self, c: N) -> bool {
+        let (word, bit) = (c.to_usize() / 64, 1 << (c.to_u32() % 64));
         if !self.contains(c) {
             return false;
         }
@@ -37,10 +43,10 @@ impl ChunkSet {
         true
     }
 
-    pub(crate) fn contains(&self, c: u32) -> bool {
+    pub(crate) fn contains(&self, c: N) -> bool {
         self.bits
-            .get(c as usize / 64)
-            .is_some_and(|word| word >> (c % 64) & 1 != 0)
+            .get(c.to_usize() / 64)
+            .is_some_and(|word| word >> (c.to_u32() % 64) & 1 != 0)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -52,11 +58,12 @@ impl ChunkSet {
     }
 
     /// The lowest member that is at least `from`.
-    pub(crate) fn next(&self, from: u32) -> Option<u32> {
+    pub(crate) fn next(&self, from: N) -> Option<N> {
+        let from = from.to_u32();
         let word = from as usize / 64;
         let rest = self.bits.get(word)? >> (from % 64);
         if rest != 0 {
-            return Some(from + rest.trailing_zeros());
+            return Some(N::from_u32(from + rest.trailing_zeros()));
         }
         let word = word + 1;
         let mut group = word / 64;
@@ -66,69 +73,74 @@ impl ChunkSet {
             words = *self.any.get(group)?;
         }
         let word = group * 64 + words.trailing_zeros() as usize;
-        Some(word as u32 * 64 + self.bits[word].trailing_zeros())
+        Some(N::from_u32(word as u32 * 64 + self.bits[word].trailing_zeros()))
+    }
+
+    /// The lowest member.
+    pub(crate) fn first(&self) -> Option<N> {
+        self.next(N::from_u32(0))
     }
 
     /// Like `next`, but wraps around.
-    pub(crate) fn next_around(&self, from: u32) -> Option<u32> {
-        self.next(from).or_else(|| self.next(0))
+    pub(crate) fn next_around(&self, from: N) -> Option<N> {
+        self.next(from).or_else(|| self.first())
     }
 
     /// Removes and returns the lowest member.
-    pub(crate) fn pop(&mut self) -> Option<u32> {
-        let c = self.next(0)?;
+    pub(crate) fn pop(&mut self) -> Option<N> {
+        let c = self.first()?;
         self.remove(c);
         Some(c)
     }
 
     /// The numbers that are not in the other set.
-    pub(crate) fn without<'a>(&'a self, other: &'a ChunkSet) -> impl Iterator<Item = u32> + 'a {
+    pub(crate) fn without<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = N> + 'a {
         (0..).zip(&self.bits).flat_map(|(word, bits)| {
             let mut left = bits & !other.bits.get(word).copied().unwrap_or(0);
             std::iter::from_fn(move || {
                 let bit = left.trailing_zeros();
                 left &= left.wrapping_sub(1);
-                (bit < u64::BITS).then_some(word as u32 * u64::BITS + bit)
+                (bit < u64::BITS).then_some(N::from_u32(word as u32 * u64::BITS + bit))
             })
         })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        std::iter::successors(self.next(0), |&c| self.next(c + 1))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = N> + '_ {
+        std::iter::successors(self.first(), |&c| self.next(N::from_u32(c.to_u32() + 1)))
     }
 }
 
 /// A set of chunks that is visited round-robin.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
-    chunks: ChunkSet,
+pub(crate) struct Turns<N = ChunkNo> {
+    chunks: ChunkSet<N>,
     /// The cursor: the first member at or after this number is visited next.
-    next: u32,
+    next: N,
 }
 
-impl Turns {
-    pub(crate) fn next(&self) -> Option<u32> {
+impl<N: Number> Turns<N> {
+    pub(crate) fn next(&self) -> Option<N> {
         self.chunks.next_around(self.next)
     }
 
     /// Moves the cursor.
-    pub(crate) fn go_to(&mut self, c: u32) {
+    pub(crate) fn go_to(&mut self, c: N) {
         self.next = c;
     }
 
-    pub(crate) fn place(&self) -> u32 {
+    pub(crate) fn place(&self) -> N {
         self.next
     }
 
-    pub(crate) fn insert(&mut self, c: u32) {
+    pub(crate) fn insert(&mut self, c: N) {
         self.chunks.insert(c);
     }
 
-    pub(crate) fn remove(&mut self, c: u32) {
+    pub(crate) fn remove(&mut self, c: N) {
         self.chunks.remove(c);
     }
 
-    pub(crate) fn contains(&self, c: u32) -> bool {
+    pub(crate) fn contains(&self, c: N) -> bool {
         self.chunks.contains(c)
     }
 

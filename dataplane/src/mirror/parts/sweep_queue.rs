@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
+use super::index::ChunkNo;
 use super::types::Backlog;
 use crate::history::History;
 use crate::ids::REGIONS_PER_CHUNK;
@@ -13,7 +14,7 @@ use crate::ids::REGIONS_PER_CHUNK;
 /// A region to visit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Visit {
-    pub(crate) chunk: u32,
+    pub(crate) chunk: ChunkNo,
     pub(crate) region: u8,
     /// The visit also queues the chunk's other regions.
     pub(crate) is_first: bool,
@@ -156,7 +157,7 @@ impl SweepQueue {
         if !is_preferred && !self.visits.is_empty() {
             return None;
         }
-        let chunk = self.chunks.next()? % self.count;
+        let chunk = ChunkNo(self.chunks.next()? % self.count);
         self.opened += 1;
         Some(Visit {
             chunk,
@@ -209,7 +210,7 @@ mod tests {
         let mut visit = |queue: &mut SweepQueue| {
             let visit = queue.take(false).unwrap();
             queue.end(visit, true);
-            reached.push(visit.chunk);
+            reached.push(visit.chunk.0);
         };
         for number in 1..=4 {
             queue.follow(Some(number), 3);
@@ -241,7 +242,7 @@ mod tests {
     fn a_pass_and_endless_discards_take_turns() {
         let mut queue = SweepQueue::default();
         queue.follow(Some(1), 10);
-        for chunk in 0..1_000 {
+        for chunk in (0..1_000).map(ChunkNo) {
             queue.add(Visit {
                 chunk,
                 is_extra: true,

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use super::index::ChunkNo;
 use super::set::{ChunkSet, Turns};
 use super::types::{Allowance, Backlog, TASKS_USUAL};
 use crate::ids::{EXTENT, EXTENTS_PER_REGION};
@@ -12,7 +13,7 @@ const REGION: u64 = (EXTENT * EXTENTS_PER_REGION) as u64;
 #[derive(Debug)]
 pub(crate) struct SyncQueue {
     /// Regions that operations wait for, each once, in order.
-    pub(crate) wanted: VecDeque<(u32, u8)>,
+    pub(crate) wanted: VecDeque<(ChunkNo, u8)>,
     /// Chunks with regions to resync.
     pub(crate) chunks: Turns,
     /// Chunks that only have regions to rebuild: first those with one replica in sync, then the others.
@@ -81,12 +82,12 @@ impl SyncQueue {
     }
 
     /// Leaves the chunk to the paced tasks.
-    pub(crate) fn defer(&mut self, c: u32, has_one_copy: bool) {
+    pub(crate) fn defer(&mut self, c: ChunkNo, has_one_copy: bool) {
         self.remove(c);
         self.rebuilds[usize::from(!has_one_copy)].insert(c);
     }
 
-    pub(crate) fn remove(&mut self, c: u32) {
+    pub(crate) fn remove(&mut self, c: ChunkNo) {
         self.chunks.remove(c);
         for rebuilds in &mut self.rebuilds {
             rebuilds.remove(c);
@@ -94,7 +95,7 @@ impl SyncQueue {
     }
 
     #[cfg(debug_assertions)]
-    pub(crate) fn contains(&self, c: u32) -> bool {
+    pub(crate) fn contains(&self, c: ChunkNo) -> bool {
         self.chunks.contains(c) || self.rebuilds.iter().any(|rebuilds| rebuilds.contains(c))
     }
 }

@@ -8,6 +8,7 @@ use crate::replica::{ExtentDigest, Reply, View};
 use crate::stripe::{Record, Urge};
 
 use super::chunk::slots_where;
+use super::index::ChunkNo;
 use super::plan::{Plan, VIEWS_MAX};
 use super::requests::Step;
 use super::sweep_queue::Visit;
@@ -125,7 +126,7 @@ impl Work {
 pub(crate) struct Task {
     pub(crate) stage: Stage,
     pub(crate) work: Work,
-    pub(crate) chunk: u32,
+    pub(crate) chunk: ChunkNo,
     pub(crate) region: u8,
     pub(crate) began: u64,
     /// The epoch that is being made equal, and the next lower one that any member has.
@@ -238,7 +239,7 @@ impl Task {
 
     /// The index of the region in its volume.
     pub(crate) fn region_in_volume(&self) -> u64 {
-        u64::from(self.chunk) * REGIONS_PER_CHUNK as u64 + u64::from(self.region)
+        u64::from(self.chunk.0) * REGIONS_PER_CHUNK as u64 + u64::from(self.region)
     }
 
     /// A member's digest of an extent.
@@ -274,7 +275,7 @@ impl Task {
     }
 
     /// Fails the task if `on` is true for its chunk. The region is resynced again.
-    pub(crate) fn fail_on(&mut self, on: impl Fn(u32) -> bool) {
+    pub(crate) fn fail_on(&mut self, on: impl Fn(ChunkNo) -> bool) {
         self.failed |= self.works() && on(self.chunk);
     }
 

@@ -1,5 +1,6 @@
 //! The interface between a mirror and its driver: ids, operations, effects and the status.
 
+use super::index::ChunkNo;
 use crate::config::Proposal;
 use crate::ids::{BLOCK, DiskUuid, Version};
 use crate::memory::Payload;
@@ -446,6 +447,6 @@ pub struct DirectRead<'a> {
 pub struct DirectFlight {
     /// The disk that it reads.
     pub disk: VolumeDisk,
-    pub(crate) chunk: u32,
+    pub(crate) chunk: ChunkNo,
     pub(crate) at: u64,
 }

@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
+use super::index::ChunkNo;
 use crate::ids::REGIONS_PER_CHUNK;
 
 /// The chunk of a region of the volume, and its index there.
-pub(crate) fn split(region: u64) -> (u32, u8) {
+pub(crate) fn split(region: u64) -> (ChunkNo, u8) {
     let per_chunk = REGIONS_PER_CHUNK as u64;
-    ((region / per_chunk) as u32, (region % per_chunk) as u8)
+    (ChunkNo((region / per_chunk) as u32), (region % per_chunk) as u8)
 }
 
 /// The regions that no task of a pass has, by their index in the volume.

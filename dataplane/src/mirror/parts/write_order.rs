@@ -5,21 +5,22 @@
 
 use crate::ids::Version;
 
+use super::index::PieceId;
 use super::piece::Piece;
-use super::slab::{NIL, Slab};
+use super::slab::Slab;
 
 /// A list through the pieces ([`Piece::older`], [`Piece::newer`]).
 #[derive(Debug)]
 pub(crate) struct WriteOrder {
-    oldest: u32,
-    newest: u32,
+    oldest: PieceId,
+    newest: PieceId,
 }
 
 impl Default for WriteOrder {
     fn default() -> Self {
         WriteOrder {
-            oldest: NIL,
-            newest: NIL,
+            oldest: PieceId::NONE,
+            newest: PieceId::NONE,
         }
     }
 }
@@ -27,14 +28,14 @@ impl Default for WriteOrder {
 impl WriteOrder {
     /// Appends a write that has a version, unless it is already listed.
     #[inline]
-    pub(crate) fn add(&mut self, pieces: &mut Slab<Piece>, p: u32) {
+    pub(crate) fn add(&mut self, pieces: &mut Slab<PieceId, Piece>, p: PieceId) {
         let piece = &mut pieces[p];
         if piece.since != Version::ZERO {
             return;
         }
-        (piece.since, piece.older, piece.newer) = (piece.version, self.newest, NIL);
+        (piece.since, piece.older, piece.newer) = (piece.version, self.newest, PieceId::NONE);
         match self.newest {
-            NIL => self.oldest = p,
+            PieceId::NONE => self.oldest = p,
             newest => pieces[newest].newer = p,
         }
         self.newest = p;
@@ -42,7 +43,7 @@ impl WriteOrder {
 
     /// Removes a write if it is listed, and clears its version.
     #[inline]
-    pub(crate) fn remove(&mut self, pieces: &mut Slab<Piece>, p: u32) {
+    pub(crate) fn remove(&mut self, pieces: &mut Slab<PieceId, Piece>, p: PieceId) {
         let piece = &mut pieces[p];
         if piece.since == Version::ZERO {
             return;
@@ -50,17 +51,17 @@ impl WriteOrder {
         (piece.version, piece.since) = (Version::ZERO, Version::ZERO);
         let (older, newer) = (piece.older, piece.newer);
         match older {
-            NIL => self.oldest = newer,
+            PieceId::NONE => self.oldest = newer,
             older => pieces[older].newer = newer,
         }
         match newer {
-            NIL => self.newest = older,
+            PieceId::NONE => self.newest = older,
             newer => pieces[newer].older = older,
         }
     }
 
     /// The first version of the oldest write in flight.
-    pub(crate) fn oldest(&self, pieces: &Slab<Piece>) -> Option<Version> {
-        (self.oldest != NIL).then(|| pieces[self.oldest].since)
+    pub(crate) fn oldest(&self, pieces: &Slab<PieceId, Piece>) -> Option<Version> {
+        (self.oldest != PieceId::NONE).then(|| pieces[self.oldest].since)
     }
 }

@@ -13,6 +13,7 @@
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
 use crate::mirror::parts::chunk::{slots, slots_where};
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{PASSES_MAX, Stage, Task};
@@ -44,7 +45,7 @@ fn send(plan: &mut Plan, b: usize, source: Source, members: u8) {
 impl Mirror {
     /// Whether the in-sync replicas of an extent may differ under equal records, for a known reason.
     fn is_doubtful(&self, task: &Task, e: usize) -> bool {
-        let chunk = &self.chunks[task.chunk as usize];
+        let chunk = &self.chunks[task.chunk];
         let heard = |slot: u8| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].stable;
         // What one replica has heard holds for all. A disk forgets it when it is closed.
         let stable = || slots(task.in_sync).map(heard).max().unwrap_or_default();
@@ -65,10 +66,10 @@ impl Mirror {
     }
 
     /// Continues a task whose members have equal records in the present epoch.
-    pub(super) fn compare_bytes(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn compare_bytes(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         task.plans.clear();
-        let is_unsettled = self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
+        let is_unsettled = self.chunks[task.chunk].unsettled >> task.region & 1 != 0;
         if task.is_thorough || task.in_doubt != 0 || is_unsettled {
             let plans: [Plan; EXTENTS_PER_REGION] = std::array::from_fn(|e| Plan {
                 image: record(task, e),
@@ -81,7 +82,7 @@ impl Mirror {
     }
 
     /// Reads as many of the remaining extents as fit into the task's memory. If there are none, ends the comparison.
-    fn read_extents(&mut self, t: usize, out: &mut Vec<Effect>) {
+    fn read_extents(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let mut reads = Vec::new();
         for e in 0..EXTENTS_PER_REGION {
             let members = self.to_read(&self.tasks[t], e);
@@ -116,7 +117,7 @@ impl Mirror {
     }
 
     /// Handles a read. `missing`: the blocks that it has not returned.
-    pub(super) fn read_to_compare(&mut self, t: usize, place: usize, missing: BlockMask) {
+    pub(super) fn read_to_compare(&mut self, t: TaskId, place: usize, missing: BlockMask) {
         let task = &mut self.tasks[t];
         let (e, slot) = task.bytes.reads[place];
         let digest = task.digest(slot, e.into());
@@ -126,7 +127,7 @@ impl Mirror {
     }
 
     /// Compares the extents that were read.
-    pub(super) fn judge_bytes(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn judge_bytes(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         if task.surprised {
             if task.passes >= PASSES_MAX {
@@ -151,9 +152,9 @@ impl Mirror {
         self.read_extents(t, out);
     }
 
-    fn judge_block(&mut self, t: usize, e: usize, b: usize) {
+    fn judge_block(&mut self, t: TaskId, e: usize, b: usize) {
         let task = &self.tasks[t];
-        let chunk = &self.chunks[task.chunk as usize];
+        let chunk = &self.chunks[task.chunk];
         let bytes = |slot: u8| block(task, slot, e, b);
         let read = slots_where(task.members, |slot| bytes(slot).is_some());
         let rank = |&slot: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> slot & 1);
@@ -162,7 +163,7 @@ impl Mirror {
             return;
         };
         let place = BlockPlace {
-            chunk: task.chunk,
+            chunk: task.chunk.0,
             block: u32::from(task.extent(e)) * BLOCKS_PER_EXTENT as u32 + b as u32,
             epoch: task.epoch,
         };
@@ -208,8 +209,8 @@ impl Mirror {
     }
 
     /// Sends the blocks that have differed, and the new versions.
-    fn end_comparison(&mut self, t: usize, out: &mut Vec<Effect>) {
-        let copies = self.chunks[self.tasks[t].chunk as usize].copies;
+    fn end_comparison(&mut self, t: TaskId, out: &mut Vec<Effect>) {
+        let copies = self.chunks[self.tasks[t].chunk].copies;
         let is_absent = self.tasks[t].members.count_ones() < copies.into();
         for e in 0..EXTENTS_PER_REGION {
             let task = &self.tasks[t];

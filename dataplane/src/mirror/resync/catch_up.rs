@@ -2,6 +2,7 @@
 //! for them. The chores take turns at these, so one that is behind does not stop the others.
 
 use crate::mirror::parts::deadline::Remaining;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Work;
 use crate::mirror::{Backlog, Chore, Effect, Mirror, Phase};
 
@@ -86,7 +87,7 @@ impl Mirror {
         self.due_tasks > 0 && self.is_due(chore) && self.background_tasks() < self.due_tasks
     }
 
-    pub(super) fn pick_due(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_due(&mut self) -> Option<(ChunkNo, u8, Work)> {
         for _ in Chore::ALL {
             self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
             let picked = match Chore::ALL[self.due_turn] {

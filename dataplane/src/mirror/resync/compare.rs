@@ -4,6 +4,7 @@ mod removed;
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{PASSES_MAX, Stage};
@@ -12,7 +13,7 @@ use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
-    pub(super) fn plan_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn plan_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let c = self.tasks[t].chunk;
         if self.survey_beneath(t, out) {
             return;
@@ -53,7 +54,7 @@ impl Mirror {
             let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
                 (i < n).then(|| {
                     let slot = usize::from(views_at[i]);
-                    let there = &self.chunks[c as usize].slots[slot];
+                    let there = &self.chunks[c].slots[slot];
                     View {
                         digest: &task.digests[slot].as_ref().expect("every member has answered")[e],
                         in_sync: task.in_sync >> slot & 1 != 0,
@@ -129,7 +130,7 @@ impl Mirror {
     }
 
     /// Starts the changes that the task has planned.
-    pub(super) fn carry_out_plans(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn carry_out_plans(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         if !task.take_memory() {
             return self.postpone(t);
@@ -151,7 +152,7 @@ impl Mirror {
 
     /// Marks the region's unknown blocks as lost on `members`. With `undo`, removes the mark because none is unknown
     /// any more.
-    pub(super) fn give_up_region(&mut self, t: usize, members: u8, undo: bool, out: &mut Vec<Effect>) {
+    pub(super) fn give_up_region(&mut self, t: TaskId, members: u8, undo: bool, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         task.stage = Stage::GivingUp;
         let (c, region) = (task.chunk, task.region);

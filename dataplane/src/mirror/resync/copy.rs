@@ -2,6 +2,7 @@
 //! digests, and installed.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::plan::Source;
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::Work;
@@ -24,7 +25,7 @@ impl Mirror {
     }
 
     /// Begins to copy the next planned extent, or all of them.
-    pub(super) fn copy_extents(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn copy_extents(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         let is_gentle = self.is_gentle()
             && task.work == Work::Rebuild
@@ -36,7 +37,7 @@ impl Mirror {
         }
     }
 
-    fn copy_extent(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+    fn copy_extent(&mut self, t: TaskId, e: usize, out: &mut Vec<Effect>) {
         let plan = self.tasks[t].plans[e];
         if plan.install.iter().all(Option::is_none) {
             return;
@@ -100,7 +101,7 @@ impl Mirror {
     /// Reads a run of blocks into the task's memory.
     pub(in crate::mirror) fn read_run(
         &mut self,
-        t: usize,
+        t: TaskId,
         e: usize,
         (first, count): (u8, u8),
         (slot, view): (u8, View),
@@ -129,7 +130,7 @@ impl Mirror {
         self.send_step(t, step, slot, request, out);
     }
 
-    pub(in crate::mirror) fn page(&self, t: usize, e: usize, b: usize) -> crate::memory::Payload {
+    pub(in crate::mirror) fn page(&self, t: TaskId, e: usize, b: usize) -> crate::memory::Payload {
         let memory = self.tasks[t].memory.as_ref().expect("a task has memory");
         memory.payload(e * BLOCKS_PER_EXTENT + b)
     }
@@ -137,7 +138,7 @@ impl Mirror {
     /// Handles the read of a run of blocks. If the data does not match the digest, the task requests new digests.
     pub(in crate::mirror) fn copied(
         &mut self,
-        t: usize,
+        t: TaskId,
         e: usize,
         (first, count): (u8, u8),
         (holes, bad, crcs): (BlockMask, BlockMask, crate::replica::Crcs),
@@ -163,7 +164,7 @@ impl Mirror {
         }
     }
 
-    fn install(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+    fn install(&mut self, t: TaskId, e: usize, out: &mut Vec<Effect>) {
         let plan = self.tasks[t].plans[e];
         let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
         let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
@@ -174,7 +175,7 @@ impl Mirror {
         }
         if plan.adopted | plan.lost != 0 {
             let block = (plan.adopted | plan.lost).trailing_zeros();
-            self.counts.last_damaged = Some((c, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
+            self.counts.last_damaged = Some((c.0, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
         }
         for (slot, write) in plan.install.iter().enumerate() {
             let Some(write) = *write else { continue };
@@ -199,7 +200,7 @@ impl Mirror {
                 chunk: self.chunk_ref(c, slot),
                 extent,
                 epoch: task.epoch,
-                ordered: is_upper && (in_sync || self.chunks[c as usize].equal(region) >> slot & 1 != 0),
+                ordered: is_upper && (in_sync || self.chunks[c].equal(region) >> slot & 1 != 0),
                 bad: digest.map_or(0, |digest| digest[e].bad),
                 image: plan.image,
                 write,

@@ -5,6 +5,7 @@
 use crate::history::HEAD;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::{Damage, Effect, Mirror};
 
 /// Most reports about the present data, and most about snapshots, in one period. A guest may repeat a failed read without pause.
@@ -16,7 +17,7 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn report_damage(
         &mut self,
-        (c, extent): (u32, u16),
+        (c, extent): (ChunkNo, u16),
         snapshots: Option<(Version, Version)>,
         out: &mut Vec<Effect>,
     ) {
@@ -27,7 +28,7 @@ impl Mirror {
         if *count < REPORTS_MAX {
             *count += 1;
             let inside = u64::from(extent) * (BLOCKS_PER_EXTENT * BLOCK) as u64;
-            let offset = self.config.geometry.address(c, inside);
+            let offset = self.config.geometry.address(c.0, inside);
             out.push(Effect::Damaged(Damage { offset, snapshots }));
         }
     }
@@ -35,7 +36,7 @@ impl Mirror {
     /// Reports blocks in a record of a task's extent, if any view shows them. The task has finished all newer epochs.
     pub(in crate::mirror) fn report_record(
         &mut self,
-        (t, e): (usize, usize),
+        (t, e): (TaskId, usize),
         (epoch, blocks): (Version, BlockMask),
         out: &mut Vec<Effect>,
     ) {
@@ -53,7 +54,7 @@ impl Mirror {
     }
 
     /// Looks for blocks that are bad on all replicas in the epoch that a task has made equal.
-    pub(super) fn find_damage(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn find_damage(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         let (mut bad, mut known) = ([BlockMask::MAX; EXTENTS_PER_REGION], [0; EXTENTS_PER_REGION]);
         for digest in task.digests.iter().flatten() {
@@ -67,7 +68,7 @@ impl Mirror {
             task.known.push((epoch, known));
         }
         // A replica that is away may have the block. If it is replaced, the block is recorded as lost, and reported then.
-        if slots(task.in_sync).count() >= usize::from(self.chunks[task.chunk as usize].copies) {
+        if slots(task.in_sync).count() >= usize::from(self.chunks[task.chunk].copies) {
             for (e, blocks) in bad.into_iter().enumerate().filter(|(_, blocks)| *blocks != 0) {
                 self.report_record((t, e), (epoch, blocks), out);
             }

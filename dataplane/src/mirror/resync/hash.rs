@@ -9,6 +9,7 @@
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Stage, Work};
 use crate::mirror::parts::walk::Walk;
@@ -47,7 +48,7 @@ impl Mirror {
         if self.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
             return;
         }
-        for task in &mut self.tasks {
+        for task in self.tasks.iter_mut() {
             if task.work == Work::Hash {
                 task.fail_on(|_| true);
                 // It stays paced, but its region is not queued for the new pass.
@@ -68,7 +69,7 @@ impl Mirror {
         self.pump(out);
     }
 
-    pub(super) fn pick_to_hash(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_to_hash(&mut self) -> Option<(ChunkNo, u8, Work)> {
         // Replicas may differ in records that a sweep was about to remove.
         let next = self.hashing.as_ref()?.walk.next();
         let (c, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
@@ -77,7 +78,7 @@ impl Mirror {
     }
 
     /// Queues the region of a task that has failed, if that was to hash it.
-    pub(super) fn hash_again(&mut self, t: usize) {
+    pub(super) fn hash_again(&mut self, t: TaskId) {
         let task = &self.tasks[t];
         if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
             hashing.walk.repeat(task.region_in_volume());
@@ -85,14 +86,14 @@ impl Mirror {
     }
 
     /// Continues a task that has all digests.
-    pub(super) fn begin_hashing(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn begin_hashing(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         (task.stage, task.unhashed) = (Stage::Hashing, task.members);
         self.hash_next_member(t, out);
     }
 
     /// Reads the region from the next member that has data in it, or ends the task.
-    pub(super) fn hash_next_member(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn hash_next_member(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
         for slot in slots(self.tasks[t].unhashed) {
             self.tasks[t].unhashed &= !(1 << slot);
@@ -136,7 +137,7 @@ impl Mirror {
     }
 
     /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
-    pub(super) fn hash_extent(&mut self, t: usize, slot: u8, e: usize, empty: BlockMask, bad: BlockMask) {
+    pub(super) fn hash_extent(&mut self, t: TaskId, slot: u8, e: usize, empty: BlockMask, bad: BlockMask) {
         let task = &mut self.tasks[t];
         let memory = task.memory.as_mut().expect("a task that reads has memory");
         let bytes = memory.bytes_mut(e * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
@@ -146,7 +147,7 @@ impl Mirror {
             }
         }
         let mut key = [0; 32];
-        key[..4].copy_from_slice(&task.chunk.to_le_bytes());
+        key[..4].copy_from_slice(&task.chunk.0.to_le_bytes());
         (key[4], key[5]) = (task.region, e as u8);
         key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
         xor(
@@ -161,7 +162,7 @@ impl Mirror {
         }
     }
 
-    fn end_hashing(&mut self, t: usize) {
+    fn end_hashing(&mut self, t: TaskId) {
         let task = &mut self.tasks[t];
         let (c, region) = (task.chunk, task.region);
         let first = task.hashes[task.members.trailing_zeros() as usize];
@@ -172,7 +173,7 @@ impl Mirror {
             xor(&mut pass.hash, &first);
             if differs {
                 pass.regions_differing += 1;
-                pass.first_differing.get_or_insert((c, region));
+                pass.first_differing.get_or_insert((c.0, region));
             }
         }
         if differs {

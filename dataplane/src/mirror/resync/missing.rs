@@ -9,13 +9,14 @@
 use crate::history::HEAD;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::task::Stage;
 use crate::mirror::{Effect, Mirror};
 use crate::replica::ExtentImage;
 
 impl Mirror {
     /// Notes which extents have a record of the task's epoch, which is equal on all members.
-    pub(super) fn note_survivors(&mut self, t: usize) {
+    pub(super) fn note_survivors(&mut self, t: TaskId) {
         let task = &mut self.tasks[t];
         for digest in task.digests.iter().flatten() {
             for (above, extent) in task.above.iter_mut().zip(digest.iter()) {
@@ -27,7 +28,7 @@ impl Mirror {
     }
 
     /// Starts the replacements on other branches that the plans need first. Returns whether there are any.
-    pub(super) fn replace_on_branches(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn replace_on_branches(&mut self, t: TaskId, out: &mut Vec<Effect>) -> bool {
         for e in 0..EXTENTS_PER_REGION {
             let task = &self.tasks[t];
             if !task.plans[e].is_missing {
@@ -45,7 +46,7 @@ impl Mirror {
             self.tasks[t].stage = Stage::Replacing;
             self.counts.lost += u64::from(BlockMask::BITS);
             let block = u32::from(self.tasks[t].extent(e)) * BlockMask::BITS;
-            self.counts.last_damaged = Some((c, block));
+            self.counts.last_damaged = Some((c.0, block));
             self.report_record((t, e), (epoch, BlockMask::MAX), out);
             let image = ExtentImage {
                 version: self.next_version(out),

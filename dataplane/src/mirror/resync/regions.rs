@@ -9,6 +9,7 @@
 //! 6. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::task::{PAUSE_MS, Work};
 use crate::mirror::parts::walk::split;
 use crate::mirror::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
@@ -16,11 +17,11 @@ use crate::mirror::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 impl Mirror {
     /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
     #[cold]
-    pub(in crate::mirror) fn recheck_region(&mut self, c: u32, region: u8) {
-        if !self.chunks[c as usize].ready || self.chunks[c as usize].pieces == 0 {
+    pub(in crate::mirror) fn recheck_region(&mut self, c: ChunkNo, region: u8) {
+        if !self.chunks[c].ready || self.chunks[c].pieces == 0 {
             return;
         }
-        if self.chunks[c as usize].hold() >> region & 1 == 0 {
+        if self.chunks[c].hold() >> region & 1 == 0 {
             self.wake_region(c, region);
         } else if self.conflicts.is_region_wanted(c, region) {
             self.want_region(c, region);
@@ -28,15 +29,15 @@ impl Mirror {
     }
 
     /// Blocks I/O to a region until a resync, because its replicas may differ.
-    pub(in crate::mirror) fn unsettle(&mut self, c: u32, region: u8) {
+    pub(in crate::mirror) fn unsettle(&mut self, c: ChunkNo, region: u8) {
         self.load(c);
         self.add_unsettled(c, 1 << region);
         self.queue_work(c);
     }
 
     /// Marks the region to be copied again to the rebuilding replicas among `slots`.
-    pub(in crate::mirror) fn unclean(&mut self, c: u32, slots: u8, region: u8) {
-        for (i, slot) in self.chunks[c as usize].slots.iter_mut().enumerate() {
+    pub(in crate::mirror) fn unclean(&mut self, c: ChunkNo, slots: u8, region: u8) {
+        for (i, slot) in self.chunks[c].slots.iter_mut().enumerate() {
             if slots >> i & 1 != 0 && slot.active {
                 slot.clean &= !(1 << region);
                 slot.flush_want = None;
@@ -46,8 +47,8 @@ impl Mirror {
     }
 
     /// Marks regions as unsettled. The stable version does not advance until they are resynced.
-    pub(in crate::mirror) fn add_unsettled(&mut self, c: u32, regions: u64) {
-        let chunk = &mut self.chunks[c as usize];
+    pub(in crate::mirror) fn add_unsettled(&mut self, c: ChunkNo, regions: u64) {
+        let chunk = &mut self.chunks[c];
         self.unsettled += u64::from((regions & !chunk.unsettled).count_ones());
         chunk.unsettled |= regions;
         if regions != 0 {
@@ -58,28 +59,26 @@ impl Mirror {
 
     /// Puts a region first, since an operation waits for it.
     #[cold]
-    pub(in crate::mirror) fn want_region(&mut self, c: u32, region: u8) {
-        if self.chunks[c as usize].unsettled >> region & 1 != 0
-            && !self.sync_queue.wanted.contains(&(c, region))
-        {
+    pub(in crate::mirror) fn want_region(&mut self, c: ChunkNo, region: u8) {
+        if self.chunks[c].unsettled >> region & 1 != 0 && !self.sync_queue.wanted.contains(&(c, region)) {
             self.sync_queue.wanted.push_back((c, region));
         }
     }
 
     /// Queues a chunk that has regions to resync.
-    pub(in crate::mirror) fn queue_work(&mut self, c: u32) {
+    pub(in crate::mirror) fn queue_work(&mut self, c: ChunkNo) {
         self.sync_queue.chunks.insert(c);
     }
 
     /// Whether the chunk has a region whose resync can start now.
-    pub(in crate::mirror) fn has_work(&self, c: u32) -> bool {
-        let chunk = self.chunks.get(c as usize);
+    pub(in crate::mirror) fn has_work(&self, c: ChunkNo) -> bool {
+        let chunk = self.chunks.get(c);
         chunk.is_some_and(|chunk| chunk.regions() & !chunk.busy() != 0) && self.may_sync(c)
     }
 
     /// Postpones the chunk's resyncs.
-    pub(in crate::mirror) fn pause(&mut self, c: u32) {
-        self.chunks[c as usize].pause_until = self.now + PAUSE_MS;
+    pub(in crate::mirror) fn pause(&mut self, c: ChunkNo) {
+        self.chunks[c].pause_until = self.now + PAUSE_MS;
         self.touch(c);
     }
 
@@ -139,20 +138,20 @@ impl Mirror {
     }
 
     /// Counts bytes that a task moves against the allowance.
-    pub(in crate::mirror) fn spend(&mut self, t: usize, bytes: u64) {
+    pub(in crate::mirror) fn spend(&mut self, t: TaskId, bytes: u64) {
         if self.tasks[t].work.is_paced() {
             self.sync_queue.spent += bytes;
         }
     }
 
     /// Whether the chunk has a region whose background comparison can start now.
-    pub(in crate::mirror) fn may_compare(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    pub(in crate::mirror) fn may_compare(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         chunk.compare & !chunk.busy() != 0 && self.may_sync(c)
     }
 
-    pub(in crate::mirror) fn may_sync(&self, c: u32) -> bool {
-        let chunk = &self.chunks[c as usize];
+    pub(in crate::mirror) fn may_sync(&self, c: ChunkNo) -> bool {
+        let chunk = &self.chunks[c];
         // A replica whose promotion is undecided may already be in sync. It must take part, or it would later be
         // trusted without a comparison.
         let required = chunk.in_sync | chunk.pending;
@@ -160,14 +159,14 @@ impl Mirror {
     }
 
     /// Picks the next region to resync, as (chunk, region, why).
-    pub(in crate::mirror) fn pick(&mut self) -> Option<(u32, u8, Work)> {
+    pub(in crate::mirror) fn pick(&mut self) -> Option<(ChunkNo, u8, Work)> {
         for _ in 0..self.sync_queue.wanted.len() {
             let (c, region) = self
                 .sync_queue
                 .wanted
                 .pop_front()
                 .expect("the queue is not empty");
-            let Some(chunk) = self.chunks.get(c as usize) else {
+            let Some(chunk) = self.chunks.get(c) else {
                 continue;
             };
             let wanted = chunk.unsettled & !chunk.busy() & 1 << region != 0;
@@ -187,7 +186,7 @@ impl Mirror {
                 self.sync_queue.chunks.remove(c);
                 continue;
             }
-            let chunk = &self.chunks[c as usize];
+            let chunk = &self.chunks[c];
             let urgent =
                 [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.busy());
             let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
@@ -197,7 +196,7 @@ impl Mirror {
                 self.sync_queue.defer(c, chunk.sole().is_some());
                 continue;
             };
-            self.sync_queue.chunks.go_to(c + 1);
+            self.sync_queue.chunks.go_to(c.next());
             return Some((c, self.take_turn(c, regions), Work::Resync));
         }
         if let Some(picked) = self.pick_to_make_room().or_else(|| self.pick_due()) {
@@ -233,17 +232,17 @@ impl Mirror {
             }
             self.compares.chunks.go_to(c);
             self.compares.begin();
-            let chunk = &self.chunks[c as usize];
+            let chunk = &self.chunks[c];
             return Some((c, self.take_turn(c, chunk.compare & !chunk.busy()), Work::Resync));
         }
         None
     }
 
     /// A region of the volume as chunk and region, if all its replicas are in sync and it needs no resync.
-    pub(super) fn if_whole(&mut self, region: u64) -> Option<(u32, u8)> {
+    pub(super) fn if_whole(&mut self, region: u64) -> Option<(ChunkNo, u8)> {
         let (c, region) = split(region);
         self.load(c);
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
         let is_free = (chunk.regions() | chunk.busy()) >> region & 1 == 0;
         (is_whole && is_free && self.may_sync(c)).then_some((c, region))
@@ -256,8 +255,8 @@ impl Mirror {
 
     /// Picks one of `regions` round-robin. Regions are marked continually, so always picking the lowest would starve
     /// the highest.
-    pub(super) fn take_turn(&mut self, c: u32, regions: u64) -> u8 {
-        let chunk = &mut self.chunks[c as usize];
+    pub(super) fn take_turn(&mut self, c: ChunkNo, regions: u64) -> u8 {
+        let chunk = &mut self.chunks[c];
         let turn = u32::from(chunk.turn);
         let ahead = regions.rotate_right(turn).trailing_zeros();
         let region = ((turn + ahead) % REGIONS_PER_CHUNK as u32) as u8;

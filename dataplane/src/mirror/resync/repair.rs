@@ -3,6 +3,7 @@
 use crate::ids::EXTENTS_PER_REGION;
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, Slot, slots};
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
 use crate::mirror::parts::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
 use crate::planted::{self, Bug};
@@ -40,9 +41,9 @@ impl Mirror {
     /// Whether the plan would give up a block for the sake of a rebuilding replica, while an old copy that may have it is away. If so,
     /// the region stays unfinished for [`Limits::old_copy_ms`](crate::mirror::Limits::old_copy_ms), and the others go on. The record of a
     /// lost block would overwrite the good one when its disk returns.
-    fn awaits_old_copy(&mut self, t: usize) -> bool {
+    fn awaits_old_copy(&mut self, t: TaskId) -> bool {
         let task = &mut self.tasks[t];
-        let (c, chunk) = (task.chunk, &mut self.chunks[task.chunk as usize]);
+        let (c, chunk) = (task.chunk, &mut self.chunks[task.chunk]);
         let is_away =
             |(slot, i): (&Slot, u8)| slot.past.has_left_old || slot.past.is_old && task.members >> i & 1 == 0;
         if task.members & !(task.in_sync | chunk.pending) == 0
@@ -72,19 +73,19 @@ impl Mirror {
     }
 
     /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
-    pub(in crate::mirror) fn resting_regions(&self, c: u32) -> u64 {
+    pub(in crate::mirror) fn resting_regions(&self, c: ChunkNo) -> u64 {
         let all = self.unreadable.range((c, 0)..=(c, u8::MAX));
         let resting = all.filter(|(_, seen)| {
             seen.tried >= UNREADABLE_MS && self.now < seen.looked + self.limits.old_copy_ms / TRIES
         });
         resting.fold(0, |regions, ((_, region), _)| regions | 1 << region)
-            & self.chunks[c as usize].shortcut.flawed
-            & !self.chunks[c as usize].unsettled
+            & self.chunks[c].shortcut.flawed
+            & !self.chunks[c].unsettled
     }
 
     /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
     /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
-    pub(super) fn may_be_readable(&mut self, t: usize, adopt: bool) -> bool {
+    pub(super) fn may_be_readable(&mut self, t: TaskId, adopt: bool) -> bool {
         if self.awaits_old_copy(t) {
             return true;
         }
@@ -121,7 +122,7 @@ impl Mirror {
             task.failed = true;
             let (c, region) = (task.chunk, task.region);
             // The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
-            if self.chunks[c as usize].regions() == 0 {
+            if self.chunks[c].regions() == 0 {
                 self.check_region((c, region));
             }
             self.pause(c);
@@ -130,7 +131,7 @@ impl Mirror {
     }
 
     /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the task.
-    pub(super) fn give_up_rotten(&mut self, t: usize) -> bool {
+    pub(super) fn give_up_rotten(&mut self, t: TaskId) -> bool {
         let now = self.now;
         let task = &mut self.tasks[t];
         let (c, region, in_sync) = (task.chunk, task.region, task.in_sync);
@@ -147,7 +148,7 @@ impl Mirror {
             });
             let Some((extent, block)) = first else { continue };
             task.repairing[usize::from(slot)] = Some((extent, block));
-            let last_repair = &self.chunks[c as usize].slots[usize::from(slot)].last_repair;
+            let last_repair = &self.chunks[c].slots[usize::from(slot)].last_repair;
             let again = (last_repair.extent, last_repair.block) == (extent, block)
                 && last_repair.times >= REPAIRS_MAX
                 && now.saturating_sub(last_repair.at) < REPAIRED_MS;
@@ -170,13 +171,13 @@ impl Mirror {
     }
 
     /// Counts the repairs of a task that were written.
-    pub(super) fn count_repairs(&mut self, t: usize) {
+    pub(super) fn count_repairs(&mut self, t: TaskId) {
         let (c, now) = (self.tasks[t].chunk, self.now);
         for slot in slots(self.tasks[t].members) {
             let Some((extent, block)) = self.tasks[t].repairing[usize::from(slot)] else {
                 continue;
             };
-            let last_repair = &mut self.chunks[c as usize].slots[usize::from(slot)].last_repair;
+            let last_repair = &mut self.chunks[c].slots[usize::from(slot)].last_repair;
             let (same, age) = (
                 (last_repair.extent, last_repair.block) == (extent, block),
                 now.saturating_sub(last_repair.at),

@@ -16,6 +16,7 @@
 //! not verify the same regions each time.
 
 use crate::mirror::parts::deadline::Remaining;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Work;
 use crate::mirror::parts::walk::split;
 use crate::mirror::{Chore, Mirror, Phase};
@@ -32,7 +33,7 @@ impl Mirror {
     /// Chooses the chunk that is compared first.
     pub(in crate::mirror) fn draw_compares(&mut self) {
         let first = self.draw(self.chunks.len().max(1) as u64) as u32;
-        self.compares.chunks.go_to(first);
+        self.compares.chunks.go_to(ChunkNo(first));
     }
 
     /// Updates the budget for background comparisons.
@@ -80,7 +81,7 @@ impl Mirror {
     }
 
     /// Queues the next region, and returns it if it can begin now.
-    pub(super) fn pick_to_scrub(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_to_scrub(&mut self) -> Option<(ChunkNo, u8, Work)> {
         let regions = self.regions();
         let deadline = &mut self.deadlines[Chore::Scrub as usize];
         deadline.begin();
@@ -91,7 +92,7 @@ impl Mirror {
         let next = self.scrub.advance(regions);
         self.scrub_region(next);
         let (c, region) = split(next);
-        let is_free = self.chunks[c as usize].busy() >> region & 1 == 0;
+        let is_free = self.chunks[c].busy() >> region & 1 == 0;
         (is_free && self.may_sync(c)).then_some((c, region, Work::Resync))
     }
 

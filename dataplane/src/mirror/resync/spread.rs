@@ -6,6 +6,7 @@
 
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Work;
 
 /// The largest window. More would only queue there.
@@ -63,7 +64,7 @@ impl Mirror {
             .iter()
             .filter(|task| task.works() && task.work.is_paced())
         {
-            let chunk = &self.chunks[task.chunk as usize];
+            let chunk = &self.chunks[task.chunk];
             for slot in slots(chunk.in_sync | chunk.active) {
                 self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
                     [usize::from(chunk.active >> slot & 1)] += 1;
@@ -85,28 +86,28 @@ impl Mirror {
     }
 
     /// The next region to rebuild, or the next summary. Chunks with one replica in sync come first.
-    pub(super) fn pick_rebuild(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_rebuild(&mut self) -> Option<(ChunkNo, u8, Work)> {
         self.sync_queue.backlog()?;
         for rank in 0..self.sync_queue.rebuilds.len() {
             // Volumes are placed in similar patterns. If all began with their first chunk, they would need the same link at the same time.
-            let start = (self.config.id.0.wrapping_mul(0x9e37_79b9) >> 8) % self.chunks.len() as u32;
-            let (mut choice, mut from, mut end) = (self.begin_choice(), start, u32::MAX);
+            let start = ChunkNo((self.config.id.0.wrapping_mul(0x9e37_79b9) >> 8) % self.chunks.len() as u32);
+            let (mut choice, mut from, mut end) = (self.begin_choice(), start, ChunkNo(u32::MAX));
             while choice.is_open() {
                 let c = match self.sync_queue.rebuilds[rank].next(from) {
                     Some(c) if c < end => c,
                     _ if end == start => break,
                     _ => {
-                        (from, end) = (0, start);
+                        (from, end) = (ChunkNo::FIRST, start);
                         continue;
                     }
                 };
-                from = c + 1;
+                from = c.next();
                 if !self.has_work(c) {
                     // The chunk is queued again when it changes.
                     self.sync_queue.rebuilds[rank].remove(c);
                     continue;
                 }
-                let chunk = &self.chunks[c as usize];
+                let chunk = &self.chunks[c];
                 let tasks = slots(chunk.in_sync | chunk.active).map(|slot| {
                     self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
                         [usize::from(chunk.active >> slot & 1)]
@@ -116,7 +117,7 @@ impl Mirror {
                 choice.offer(tasks.filter(|_| !waits).unwrap_or(WINDOW_MAX), c);
             }
             if let Some(c) = choice.best() {
-                let chunk = &self.chunks[c as usize];
+                let chunk = &self.chunks[c];
                 return Some(match chunk.shortcut.to_summarise & chunk.unclean_regions() {
                     0 => (
                         c,

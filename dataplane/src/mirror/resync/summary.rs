@@ -11,6 +11,7 @@
 
 use crate::ids::REGIONS_PER_CHUNK;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Stage, Work};
 use crate::mirror::{Effect, Mirror};
@@ -34,21 +35,21 @@ fn map_of(reply: &Option<Reply>) -> (u64, u64) {
 
 impl Mirror {
     /// Whether a rebuilding replica of the chunk has become active since its last map.
-    pub(super) fn needs_map(&self, c: u32) -> bool {
-        let shortcut = &self.chunks[c as usize].shortcut;
+    pub(super) fn needs_map(&self, c: ChunkNo) -> bool {
+        let shortcut = &self.chunks[c].shortcut;
         shortcut.needs_map && !shortcut.is_asked
     }
 
     /// Asks the members of a new task for their maps or summaries.
-    pub(super) fn begin_summary(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn begin_summary(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let (c, first, work) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].work);
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let is_quiet = |&region: &u8| {
             chunk.pieces == 0 || self.region_quiet(c, region) || planted::on(Bug::SummaryDuringWrite)
         };
         let quiet = (0..REGIONS_PER_CHUNK as u8).filter(is_quiet);
         let untouched = quiet.fold(0, |regions, region| regions | 1 << region) & !chunk.locked;
-        let (task, chunk) = (&mut self.tasks[t], &mut self.chunks[c as usize]);
+        let (task, chunk) = (&mut self.tasks[t], &mut self.chunks[c]);
         (task.in_sync, task.members) = (chunk.in_sync, chunk.in_sync | chunk.active & !chunk.lost);
         task.summaries = vec![None; crate::mirror::parts::plan::VIEWS_MAX];
         (task.stage, task.to_summarise) = (Stage::Summing, std::mem::take(&mut chunk.shortcut.to_summarise));
@@ -68,7 +69,7 @@ impl Mirror {
     }
 
     /// Judges the answers of all members.
-    pub(super) fn end_summary(&mut self, t: usize) {
+    pub(super) fn end_summary(&mut self, t: TaskId) {
         let task = &mut self.tasks[t];
         let (c, first, work, in_sync) = (task.chunk, task.region, task.work, task.in_sync);
         let (answers, wanted, members) = (
@@ -77,8 +78,8 @@ impl Mirror {
             task.members,
         );
         task.stage = Stage::Idle;
-        let is_valid = self.may_sync(c) && self.chunks[c as usize].in_sync == in_sync;
-        let chunk = &mut self.chunks[c as usize];
+        let is_valid = self.may_sync(c) && self.chunks[c].in_sync == in_sync;
+        let chunk = &mut self.chunks[c];
         let sources = || slots(in_sync).map(|slot| &answers[usize::from(slot)]);
         let needs_task = match planted::on(Bug::SummarySkipsCheck) {
             true => 0,

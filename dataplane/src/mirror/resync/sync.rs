@@ -24,6 +24,7 @@
 use crate::history::HEAD;
 use crate::ids::{Version, block_mask};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::{Pending, Purpose, Step};
 use crate::mirror::parts::task::{Stage, Task, Work};
 use crate::mirror::{Effect, Mirror};
@@ -35,7 +36,7 @@ impl Mirror {
     pub(in crate::mirror) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
         self.sync_queue.is_blocked = false;
         if std::mem::take(&mut self.sync_queue.tasks_due) {
-            for t in 0..self.tasks.len() {
+            for t in self.tasks.ids() {
                 let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
                 if self.tasks[t].stage == Stage::Draining && self.region_quiet(c, region) {
                     self.begin_digests(t, out);
@@ -54,11 +55,8 @@ impl Mirror {
             let Some((c, region, work)) = self.pick() else {
                 return self.free_task_memory();
             };
-            let idle = self.tasks.iter().position(|task| task.stage == Stage::Idle);
-            let t = idle.unwrap_or(self.tasks.len());
-            if idle.is_none() {
-                self.tasks.push(Task::default());
-            }
+            let idle = self.tasks.ids().find(|&t| self.tasks[t].stage == Stage::Idle);
+            let t = idle.unwrap_or_else(|| self.tasks.push(Task::default()));
             self.begin(t, c, region, work, out);
         }
     }
@@ -74,8 +72,8 @@ impl Mirror {
         }
     }
 
-    fn begin(&mut self, t: usize, c: u32, region: u8, work: Work, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c as usize];
+    fn begin(&mut self, t: TaskId, c: ChunkNo, region: u8, work: Work, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[c];
         let verify = chunk.check >> region & 1 != 0
             || matches!(work, Work::Sweep(visit) if visit.verifies)
             // With more copies, the comparison reads all data anyway.
@@ -105,25 +103,23 @@ impl Mirror {
             return self.begin_summary(t, out);
         }
         self.begin_verifying(t);
-        self.chunks[c as usize].shortcut.untouched &=
-            !(u64::from(!planted::on(Bug::SummaryIgnoresTask)) << region);
-        let unlocked =
-            planted::on(Bug::RebuildWithoutLock) && self.chunks[c as usize].unsettled >> region & 1 == 0;
+        self.chunks[c].shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresTask)) << region);
+        let unlocked = planted::on(Bug::RebuildWithoutLock) && self.chunks[c].unsettled >> region & 1 == 0;
         if !unlocked {
-            self.chunks[c as usize].locked |= 1 << region;
+            self.chunks[c].locked |= 1 << region;
         }
         if unlocked || self.region_quiet(c, region) {
             self.begin_digests(t, out);
         }
     }
 
-    pub(super) fn begin_digests(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn begin_digests(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
         if !self.may_sync(c) {
             self.tasks[t].failed = true;
             return self.give_up(t);
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let (in_sync, mut active) = (chunk.in_sync, chunk.active & !chunk.lost);
         if chunk.unsettled >> region & 1 != 0 && self.unreadable.contains_key(&(c, region)) {
             // Operations that wait for the region need not wait until the block can be copied. Rebuilding
@@ -132,7 +128,7 @@ impl Mirror {
             active &= chunk.pending;
             self.unclean(c, later, region);
         }
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let rotten = slots(active).any(|slot| chunk.slots[usize::from(slot)].rotten);
         let task = &mut self.tasks[t];
         task.stage = Stage::Digesting;
@@ -163,27 +159,26 @@ impl Mirror {
 
     pub(in crate::mirror) fn send_step(
         &mut self,
-        t: usize,
+        t: TaskId,
         step: Step,
         slot: u8,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
         self.tasks[t].out[usize::from(slot)] += 1;
-        let purpose = Purpose::Task { task: t as u16, step };
+        let purpose = Purpose::Task { task: t, step };
         self.send_slot(self.tasks[t].chunk, slot, purpose, request, out);
     }
 
     #[cold]
     pub(in crate::mirror) fn task_reply(
         &mut self,
-        task: u16,
+        t: TaskId,
         step: Step,
         pending: Pending,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let t = usize::from(task);
         let c = self.tasks[t].chunk;
         let slot = step.slot();
         self.tasks[t].out[usize::from(slot)] -= 1;
@@ -286,9 +281,9 @@ impl Mirror {
                     Step::Flush { .. } => Status::DiskFailed,
                     _ => status,
                 };
-                if status == Status::NoSpace && self.chunks[c as usize].in_sync == 1 << slot {
+                if status == Status::NoSpace && self.chunks[c].in_sync == 1 << slot {
                     // The last replica stays, and its other regions go on: they may be about to make room.
-                    self.chunks[c as usize].starved |= 1 << self.tasks[t].region;
+                    self.chunks[c].starved |= 1 << self.tasks[t].region;
                     self.agenda.put_off.insert(c);
                 } else {
                     self.slot_refused(c, slot, pending.incarnation, status, out);
@@ -304,7 +299,7 @@ impl Mirror {
         }
     }
 
-    fn next_stage(&mut self, t: usize, out: &mut Vec<Effect>) {
+    fn next_stage(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         if std::mem::take(&mut task.probing) && (task.epoch, task.next_epoch) != Default::default() {
             task.has_upper = task.next_epoch != Version::ZERO;
@@ -372,7 +367,7 @@ impl Mirror {
     }
 
     /// Continues a task whose present epoch is equal on all members.
-    pub(super) fn finish_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn finish_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         self.find_damage(t, out);
         if self.tasks[t].epoch != Version::ZERO {
             self.note_survivors(t);
@@ -385,7 +380,7 @@ impl Mirror {
         }
     }
 
-    pub(in crate::mirror) fn next_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn next_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         if self.tasks[t].epoch == Version::ZERO {
             return self.finish_region(t, out);
         }
@@ -397,7 +392,7 @@ impl Mirror {
     }
 
     /// Goes on to the epoch that the last digests have named.
-    pub(super) fn begin_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn begin_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         (task.epoch, task.passes) = (task.next_epoch, 0);
         (task.lost, task.bytes) = Default::default();
@@ -405,7 +400,7 @@ impl Mirror {
     }
 
     /// Completes a region whose epochs are all equal, after a flush if one is needed.
-    fn finish_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+    fn finish_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         if self.remove_leftovers(t, out) {
             return;
         }
@@ -416,14 +411,13 @@ impl Mirror {
         }
     }
 
-    fn flush_region(&mut self, t: usize, out: &mut Vec<Effect>) {
+    fn flush_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {
             return self.remove_records(t, out);
         }
         // A failed attempt may have copied a record with a stable version, which the coding would take for durable.
-        let was_unequal =
-            self.coding.is_on && self.chunks[task.chunk as usize].unsettled >> task.region & 1 != 0;
+        let was_unequal = self.coding.is_on && self.chunks[task.chunk].unsettled >> task.region & 1 != 0;
         if task.in_doubt == 0
             && !task.installed
             && !was_unequal
@@ -440,7 +434,7 @@ impl Mirror {
         self.flush_members(t, out);
     }
 
-    pub(super) fn flush_members(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(super) fn flush_members(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         self.tasks[t].stage = Stage::Flushing;
         let covers = self.flushes.seq();
         for slot in slots(self.tasks[t].members) {
@@ -448,13 +442,13 @@ impl Mirror {
         }
     }
 
-    fn equal(&mut self, t: usize, out: &mut Vec<Effect>) {
+    fn equal(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let (c, region, members) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].members);
         let bit = 1u64 << region;
         let verified = self.tasks[t].verify;
         self.counts.verified += u64::from(verified);
         let given_up = self.tasks[t].given_up != 0;
-        let chunk = &mut self.chunks[c as usize];
+        let chunk = &mut self.chunks[c];
         chunk.given_up = chunk.given_up & !bit | u64::from(given_up) << region;
         self.unsettled -= u64::from(chunk.unsettled & bit != 0);
         chunk.unsettled &= !bit;
@@ -502,12 +496,12 @@ impl Mirror {
     }
 
     /// Unlocks the region of a task that has stopped working.
-    pub(super) fn unlock(&mut self, t: usize) {
+    pub(super) fn unlock(&mut self, t: TaskId) {
         let (c, region, work) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].work);
         self.sync_queue.end(work.is_paced());
         match work.sums() {
-            true => self.chunks[c as usize].shortcut.is_asked = false,
-            false => self.chunks[c as usize].locked &= !(1 << region),
+            true => self.chunks[c].shortcut.is_asked = false,
+            false => self.chunks[c].locked &= !(1 << region),
         }
         self.tasks[t].digests = Default::default();
         // Another task may begin, or idle ones drop their memory.
@@ -517,10 +511,10 @@ impl Mirror {
     }
 
     /// Ends a failed task once it has no outstanding request to a trusted in-sync or rebuilding replica.
-    pub(super) fn give_up(&mut self, t: usize) {
+    pub(super) fn give_up(&mut self, t: TaskId) {
         let task = &self.tasks[t];
         let c = task.chunk;
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let counts = (chunk.in_sync | chunk.pending | chunk.active) & !chunk.lost;
         if slots(task.members & counts).any(|slot| task.out[usize::from(slot)] > 0) {
             return;
@@ -545,21 +539,21 @@ impl Mirror {
     }
 
     /// Fails a task, and lets its chunk wait before the next one.
-    pub(in crate::mirror) fn postpone(&mut self, t: usize) {
+    pub(in crate::mirror) fn postpone(&mut self, t: TaskId) {
         self.tasks[t].failed = true;
         self.pause(self.tasks[t].chunk);
         self.give_up(t);
     }
 
     /// Fails the chunk's tasks after a replica changed state. Their regions are resynced again.
-    pub(in crate::mirror) fn fail_tasks(&mut self, c: u32) {
+    pub(in crate::mirror) fn fail_tasks(&mut self, c: ChunkNo) {
         self.tasks.iter_mut().for_each(|task| task.fail_on(|on| on == c));
         self.coding.fail_visits(|on| on == c);
         self.agenda.changed = true;
     }
 
     pub(in crate::mirror) fn end_failed_tasks(&mut self) {
-        for t in 0..self.tasks.len() {
+        for t in self.tasks.ids() {
             if self.tasks[t].failed && self.tasks[t].works() {
                 self.give_up(t);
             }

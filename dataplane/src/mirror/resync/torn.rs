@@ -5,13 +5,14 @@
 
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, block_mask};
 use crate::mirror::Mirror;
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::replica::ExtentDigest;
 
 /// A write that was sent and not acknowledged.
 #[derive(Debug)]
 pub(in crate::mirror) struct Interrupted {
     /// Its chunk and region.
-    pub(in crate::mirror) place: (u32, u8),
+    pub(in crate::mirror) place: (ChunkNo, u8),
     /// The index of its extent in the region.
     extent: usize,
     blocks: BlockMask,
@@ -20,7 +21,7 @@ pub(in crate::mirror) struct Interrupted {
 impl Mirror {
     /// Blocks I/O to the region of a write that was sent and not acknowledged, until a resync.
     #[cold]
-    pub(in crate::mirror) fn interrupt_write(&mut self, p: u32) {
+    pub(in crate::mirror) fn interrupt_write(&mut self, p: PieceId) {
         let piece = &self.pieces[p];
         let place @ (c, region) = piece.place();
         self.interrupted.push(Interrupted {
@@ -34,10 +35,10 @@ impl Mirror {
     /// Withdraws the rotten blocks of an in-sync replica from adoption.
     pub(super) fn exclude_rot(
         &self,
-        place @ (c, region): (u32, u8),
+        place @ (c, region): (ChunkNo, u8),
         extents: &mut [ExtentDigest; EXTENTS_PER_REGION],
     ) {
-        if self.chunks[c as usize].intact >> region & 1 == 0 {
+        if self.chunks[c].intact >> region & 1 == 0 {
             return;
         }
         let mut torn: [BlockMask; EXTENTS_PER_REGION] = Default::default();

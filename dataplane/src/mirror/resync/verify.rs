@@ -7,6 +7,7 @@
 //! it is safe elsewhere, and no region stays locked while the driver works.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENTS_PER_REGION};
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::task::{Task, Work};
 use crate::mirror::parts::types::{BlockPlace, Correction, Divergence, Verification};
 use crate::mirror::parts::walk::Walk;
@@ -25,9 +26,9 @@ pub(in crate::mirror) struct Verifying {
     corrected: u64,
 }
 
-fn region_of(place: BlockPlace) -> (u32, u8) {
+fn region_of(place: BlockPlace) -> (ChunkNo, u8) {
     let blocks = (EXTENTS_PER_REGION * BLOCKS_PER_EXTENT) as u32;
-    (place.chunk, (place.block / blocks) as u8)
+    (ChunkNo(place.chunk), (place.block / blocks) as u8)
 }
 
 impl Mirror {
@@ -77,7 +78,7 @@ impl Mirror {
             let exists =
                 (place.chunk as usize) < self.chunks.len() && u64::from(place.block) < CHUNK / BLOCK as u64;
             if exists && correction.kept < copies.len() && self.is_active() {
-                self.load(place.chunk);
+                self.load(ChunkNo(place.chunk));
                 self.check_bytes(region_of(*place));
                 self.verifying.corrections.push(correction);
             }
@@ -87,8 +88,8 @@ impl Mirror {
     }
 
     /// Has a region verified, and all its bytes compared. Its chunk must be loaded.
-    pub(super) fn check_bytes(&mut self, (c, region): (u32, u8)) {
-        self.chunks[c as usize].thorough |= 1 << region;
+    pub(super) fn check_bytes(&mut self, (c, region): (ChunkNo, u8)) {
+        self.chunks[c].thorough |= 1 << region;
         self.check_region((c, region));
     }
 
@@ -99,16 +100,16 @@ impl Mirror {
         next.filter(|_| self.tally.degraded == 0 && self.verifying.divergences.is_empty())
     }
 
-    pub(super) fn pick_to_verify(&mut self) -> Option<(u32, u8, Work)> {
+    pub(super) fn pick_to_verify(&mut self) -> Option<(ChunkNo, u8, Work)> {
         let (c, region) = self.if_whole(self.next_to_verify()?)?;
         self.verifying.walk.as_mut()?.advance();
         Some((c, region, Work::Verify))
     }
 
     /// Decides whether a new task compares all bytes, and gives it the corrections of its region.
-    pub(super) fn begin_verifying(&mut self, t: usize) {
+    pub(super) fn begin_verifying(&mut self, t: TaskId) {
         let (task, verifying) = (&mut self.tasks[t], &mut self.verifying);
-        let chunk = &mut self.chunks[task.chunk as usize];
+        let chunk = &mut self.chunks[task.chunk];
         let lowest = verifying.walk.as_ref().and_then(Walk::lowest);
         let is_unverified = lowest.is_some_and(|lowest| lowest <= task.region_in_volume());
         task.is_thorough = match task.work {
@@ -128,7 +129,7 @@ impl Mirror {
     }
 
     /// Queues again what a task that has stopped working leaves undone.
-    pub(super) fn end_verifying(&mut self, t: usize, is_done: bool) {
+    pub(super) fn end_verifying(&mut self, t: TaskId, is_done: bool) {
         let (task, verifying) = (&mut self.tasks[t], &mut self.verifying);
         let corrections = std::mem::take(&mut task.corrections);
         if let (Work::Verify, Some(walk)) = (task.work, &mut verifying.walk)
@@ -146,7 +147,7 @@ impl Mirror {
     }
 
     /// Notes a divergence that a task has found.
-    pub(super) fn diverged(&mut self, t: usize, divergence: Divergence) {
+    pub(super) fn diverged(&mut self, t: TaskId, divergence: Divergence) {
         let Verifying {
             divergences,
             corrections,

@@ -9,6 +9,7 @@ use crate::code::{ColumnMask, Group, members};
 use crate::config::SlotState;
 use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, ChunkKey, DiskUuid, EXTENTS_PER_REGION, REGIONS_PER_CHUNK};
 use crate::memory::Arena;
+use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::replica::{ChunkRef, Reply, Request, Span, View};
@@ -28,7 +29,7 @@ const PATIENCE_MS: u64 = 4_000;
 const PAUSE_MS: u64 = 30_000;
 
 /// A chunk, and an extent of it.
-type Extent = (u32, u16);
+type Extent = (ChunkNo, u16);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Probe {
@@ -106,15 +107,15 @@ impl BaseHoles {
 fn locate((c, extent): Extent) -> (usize, u16) {
     let extent = usize::from(extent);
     (
-        c as usize * REGIONS_PER_CHUNK + extent / EXTENTS_PER_REGION,
+        c.to_usize() * REGIONS_PER_CHUNK + extent / EXTENTS_PER_REGION,
         1 << (extent % EXTENTS_PER_REGION),
     )
 }
 
 impl Mirror {
     /// Whether a base lies beneath a chunk.
-    pub(in crate::mirror) fn has_base_at(&self, c: u32) -> bool {
-        self.config.history.has_base && self.bases.first().is_none_or(|base| c < base.shown)
+    pub(in crate::mirror) fn has_base_at(&self, c: ChunkNo) -> bool {
+        self.config.history.has_base && self.bases.first().is_none_or(|base| c.0 < base.shown)
     }
 
     /// Whether an extent is a hole. `None` if that takes a probe.
@@ -235,7 +236,7 @@ impl Mirror {
         if base.salvage.is_some() {
             return self.answer_probe(n, false);
         }
-        let slots = base.chunks.get(c as usize).unwrap_or_default();
+        let slots = base.chunks.get(c.to_usize()).unwrap_or_default();
         let usable = (from..slots.len()).filter(|&i| {
             let disk = &self.disks[usize::from(self.disks.known(slots[i].disk))];
             slots[i].state == SlotState::InSync && !slots[i].lost && disk.sealed
@@ -250,7 +251,7 @@ impl Mirror {
             let key = ChunkKey {
                 volume: base.id,
                 layer: base.layer,
-                chunk: c,
+                chunk: c.0,
             };
             let (disk, incarnation) = (slots[i].disk, slots[i].incarnation);
             let span = Span {
@@ -269,7 +270,7 @@ impl Mirror {
     /// Asks all whole columns for one block each, which tells their version of the stripe. Any one of them may be outdated.
     fn probe_columns(&mut self, n: usize, group: Group, out: &mut Vec<Effect>) {
         let probe = self.base_holes.probes[n];
-        let (_, extent) = group.scheme.locate(probe.extent.0, probe.extent.1);
+        let (_, extent) = group.scheme.locate(probe.extent.0.to_u32(), probe.extent.1);
         let mut poll = Poll {
             group,
             silent: 0,
@@ -336,7 +337,7 @@ impl Mirror {
         {
             let columns = &self.bases[probe.base].columns;
             let group = columns
-                .group(probe.extent.0)
+                .group(probe.extent.0.to_u32())
                 .filter(|&group| !columns.is_new(group));
             match group {
                 _ if holes & !bad != BlockMask::MAX => self.answer_probe(n, false),
@@ -357,7 +358,7 @@ impl Mirror {
     /// Goes on once all requests to the columns have ended. Two of any k columns have a record of each stripe.
     fn follow_poll(&mut self, n: usize, poll: Poll, out: &mut Vec<Effect>) {
         let (probe, scheme) = (&mut self.base_holes.probes[n], poll.group.scheme);
-        let (column, _) = scheme.locate(probe.extent.0, probe.extent.1);
+        let (column, _) = scheme.locate(probe.extent.0.to_u32(), probe.extent.1);
         if probe.out > 0 {
             probe.poll = Some(poll);
         } else if poll.filled >> column & 1 != 0 || poll.intact + poll.silent < scheme.data() {
@@ -373,7 +374,7 @@ impl Mirror {
     fn probe_beneath(&mut self, n: usize, out: &mut Vec<Effect>) {
         let probe = &mut self.base_holes.probes[n];
         probe.base += 1;
-        if (self.bases.get(probe.base)).is_some_and(|base| probe.extent.0 < base.shown) {
+        if (self.bases.get(probe.base)).is_some_and(|base| probe.extent.0.to_u32() < base.shown) {
             self.probe_replica(n, 0, out);
         } else {
             self.answer_probe(n, true);
@@ -395,7 +396,7 @@ impl Mirror {
         self.base_holes.patience_ends.take_if(|end| now < *end);
         if is_hole && !is_urgent {
             let place = (extent.0, (region % REGIONS_PER_CHUNK) as u8);
-            match self.config.code.columns.group(place.0) {
+            match self.config.code.columns.group(place.0.to_u32()) {
                 Some(_) => self.tidy_soon(place),
                 None => self.sweep_soon(place),
             }

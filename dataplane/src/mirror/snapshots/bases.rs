@@ -9,6 +9,7 @@ use crate::ids::{BLOCK, BlockMask, ChunkKey, mask_runs};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::{slots, slots_where};
 use crate::mirror::parts::edge_memory::{HEAD, TAIL};
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::{Found, Piece, Stage};
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::{Effect, Mirror, OpError};
@@ -46,7 +47,7 @@ impl Mirror {
         if !old.eq(new) {
             self.doubt_bases();
         }
-        for p in 0..self.pieces.len() {
+        for p in self.pieces.ids() {
             if self.pieces[p].base().is_some() {
                 self.pieces[p].tried = 0;
                 self.pieces[p].is_outdated |= is_coded;
@@ -57,12 +58,12 @@ impl Mirror {
     }
 
     /// Moves a piece whose blocks were absent to the next level. Returns false if there is none: they are zeros.
-    pub(in crate::mirror) fn descend(&mut self, p: u32) -> bool {
+    pub(in crate::mirror) fn descend(&mut self, p: PieceId) -> bool {
         let is_outdated = std::mem::take(&mut self.pieces[p].is_outdated);
         let Piece { level, chunk, .. } = self.pieces[p];
         // The bases may not be known yet. A chunk that was added since has no data in this base or beneath.
         let has_more = match self.bases.get(usize::from(level / 2)) {
-            Some(base) => chunk < base.shown,
+            Some(base) => chunk.0 < base.shown,
             None => self.bases.is_empty() && self.config.history.has_base,
         };
         let next = match level % 2 {
@@ -77,7 +78,7 @@ impl Mirror {
     }
 
     /// Asks a column, or a replica of the piece's base, for the blocks that it lacks.
-    pub(in crate::mirror) fn read_base(&mut self, p: u32, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn read_base(&mut self, p: PieceId, out: &mut Vec<Effect>) {
         let piece = &self.pieces[p];
         if piece.level % 2 == 1 {
             return self.read_columns(p, out);
@@ -85,20 +86,20 @@ impl Mirror {
         let Some(base) = piece.base().and_then(|base| self.bases.get(base)) else {
             return;
         };
-        if piece.chunk >= base.shown {
+        if piece.chunk.0 >= base.shown {
             let absent = BlockMask::MAX;
             return match piece.stage {
                 Stage::EdgeRead => self.edge_reply(p, piece.edges_left, (true, false, false), out),
                 _ => self.read_reply(p, (absent, 0, 0, 0), out),
             };
         }
-        let list = &base.chunks[piece.chunk as usize];
+        let list = &base.chunks[piece.chunk];
         let all = (1 << list.len().min(SLOTS_MAX)) - 1;
         let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
         if in_sync & !piece.tried == 0
             || self
                 .salvage_of(p)
-                .is_some_and(|salvage| salvage.withholds(piece.chunk))
+                .is_some_and(|salvage| salvage.withholds(piece.chunk.0))
         {
             self.give_edges(p, out);
             return self.finish(p, Some(OpError::Io), out);
@@ -122,7 +123,7 @@ impl Mirror {
         let key = ChunkKey {
             volume,
             layer,
-            chunk: piece.chunk,
+            chunk: piece.chunk.0,
         };
         let (chunk, extent, view) = (
             ChunkRef { key, incarnation },
@@ -151,7 +152,7 @@ impl Mirror {
     /// are read side by side, and `base_reply` joins their replies into one.
     pub(in crate::mirror) fn ask_beneath(
         &mut self,
-        p: u32,
+        p: PieceId,
         slot: u8,
         mut ask: impl FnMut(&mut Self, Purpose, (u8, u8, Payload)),
     ) {
@@ -172,7 +173,7 @@ impl Mirror {
     }
 
     /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
-    pub(in crate::mirror) fn next_of_base(&self, p: u32) -> (u8, u8, u8, Payload) {
+    pub(in crate::mirror) fn next_of_base(&self, p: PieceId) -> (u8, u8, u8, Payload) {
         let piece = &self.pieces[p];
         if piece.stage == Stage::EdgeRead {
             let (edge, block) = match piece.edges_left & HEAD {
@@ -192,7 +193,7 @@ impl Mirror {
     /// Handles the end of a read of a base. `reply` is `None` if the disk is gone.
     pub(in crate::mirror) fn base_reply(
         &mut self,
-        p: u32,
+        p: PieceId,
         slot: u8,
         edge: u8,
         reply: Option<Reply>,
@@ -254,11 +255,10 @@ impl Mirror {
 
     /// Continues the reads that no replica of a base could serve.
     pub(in crate::mirror) fn retry_bases(&mut self, out: &mut Vec<Effect>) {
-        for p in 0..if self.config.history.has_beneath() {
-            self.pieces.len()
-        } else {
-            0
-        } {
+        if !self.config.history.has_beneath() {
+            return;
+        }
+        for p in self.pieces.ids() {
             let piece = &self.pieces[p];
             if self.pieces.is_used(p) && piece.level > 0 && piece.reads() && piece.out == 0 {
                 self.pieces[p].refused = 0;

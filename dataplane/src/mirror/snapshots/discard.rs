@@ -5,6 +5,7 @@
 
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::PieceId;
 use crate::mirror::{Effect, Mirror, OpKind};
 
 /// A discard waits for the disks to tell their room at most for so long.
@@ -13,12 +14,12 @@ const WAIT_MS: u64 = 5_000;
 impl Mirror {
     /// Decides whether a piece of zeros is a discard that hides older data. Returns false if it was requeued.
     #[inline(never)]
-    pub(in crate::mirror) fn admit_zeros(&mut self, p: u32, out: &mut Vec<Effect>) -> bool {
+    pub(in crate::mirror) fn admit_zeros(&mut self, p: PieceId, out: &mut Vec<Effect>) -> bool {
         let piece = &self.pieces[p];
         let (op, (c, region)) = (&self.ops[piece.op as usize], piece.place());
         let may_hide = op.kind == OpKind::Discard && usize::from(piece.count) == BLOCKS_PER_EXTENT;
         let may_wait = self.now - op.progress < WAIT_MS.min(self.timeouts.io_ms(&self.limits) / 2);
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         // Without a snapshot, a clone changes the newest record in place.
         self.pieces[p].hides = may_hide
             && self.epoch == Version(1)
@@ -49,7 +50,7 @@ impl Mirror {
 
     /// Counts an acknowledged discard of a whole extent that has left a snapshot's data or a stripe visible.
     #[inline(never)]
-    pub(in crate::mirror) fn count_if_ignored(&mut self, p: u32) {
+    pub(in crate::mirror) fn count_if_ignored(&mut self, p: PieceId) {
         let piece = &self.pieces[p];
         if self.ops[piece.op as usize].kind != OpKind::Discard
             || usize::from(piece.count) != BLOCKS_PER_EXTENT

@@ -9,6 +9,7 @@
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Task, Work};
 use crate::mirror::{Effect, Mirror};
@@ -49,14 +50,14 @@ impl Mirror {
         while let Some(visit) = self.sweeps.repeat_unflushed() {
             self.load(visit.chunk);
             // A rebuilding replica may be the only one that keeps the merge, and no dirty mark would tell.
-            if self.chunks[visit.chunk as usize].active != 0 {
+            if self.chunks[visit.chunk].active != 0 {
                 self.unsettle(visit.chunk, visit.region);
             }
         }
     }
 
     /// Whether a task may send a [`Request::Merge`].
-    pub(super) fn may_merge(&self, t: usize) -> bool {
+    pub(super) fn may_merge(&self, t: TaskId) -> bool {
         let task = &self.tasks[t];
         matches!(task.work, Work::Sweep(_))
             && task.merge_max > 0
@@ -64,7 +65,7 @@ impl Mirror {
             && !(task.verify || task.installed || task.last_repair)
     }
 
-    pub(super) fn merges_in_place(&self, t: usize, newer: &ExtentImage, older: &ExtentImage) -> bool {
+    pub(super) fn merges_in_place(&self, t: TaskId, newer: &ExtentImage, older: &ExtentImage) -> bool {
         let is_durable = older.version <= self.flushes.stable().max(self.config.history.latest);
         self.may_merge(t)
             && is_durable
@@ -73,14 +74,14 @@ impl Mirror {
     }
 
     /// Begins the merge that the task has noted for an extent.
-    pub(super) fn read_to_merge(&mut self, t: usize, e: usize, in_place: bool, out: &mut Vec<Effect>) {
+    pub(super) fn read_to_merge(&mut self, t: TaskId, e: usize, in_place: bool, out: &mut Vec<Effect>) {
         let task = &mut self.tasks[t];
         (task.in_place, task.reads_left[e]) = (task.in_place & !(1 << e) | u16::from(in_place) << e, 0);
         let (record, blocks) = task.to_read(e).expect("the merge was noted");
         if blocks == 0 {
             return self.merge_record(t, e, out);
         }
-        let chunk = &self.chunks[task.chunk as usize];
+        let chunk = &self.chunks[task.chunk];
         let is_far =
             |&slot: &u8| in_place && !self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].near;
         let source = slots(task.in_sync)
@@ -101,7 +102,7 @@ impl Mirror {
     /// Handles the read of a run of blocks. A record with a bad block is not merged.
     pub(in crate::mirror) fn read_for_merge(
         &mut self,
-        t: usize,
+        t: TaskId,
         e: usize,
         run: BlockMask,
         missing: BlockMask,
@@ -132,7 +133,7 @@ impl Mirror {
         }
     }
 
-    fn merge_record(&mut self, t: usize, e: usize, out: &mut Vec<Effect>) {
+    fn merge_record(&mut self, t: TaskId, e: usize, out: &mut Vec<Effect>) {
         let version = self.next_version(out);
         let task = &mut self.tasks[t];
         let (Some((_, write)), Some((at, blocks)), Some(older)) =
@@ -157,7 +158,7 @@ impl Mirror {
     }
 
     /// Removes a record without data, and waits for no flush.
-    pub(super) fn remove_zeros(&mut self, t: usize, e: usize, epoch: Version, out: &mut Vec<Effect>) {
+    pub(super) fn remove_zeros(&mut self, t: TaskId, e: usize, epoch: Version, out: &mut Vec<Effect>) {
         let image = ExtentImage {
             version: self.next_version(out),
             ..ExtentImage::default()
@@ -167,7 +168,7 @@ impl Mirror {
 
     fn merge_on_all(
         &mut self,
-        t: usize,
+        t: TaskId,
         e: usize,
         (Record { epoch, image }, older): (Record, Version),
         (write, data): (BlockMask, Payload),

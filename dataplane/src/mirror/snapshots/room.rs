@@ -5,6 +5,7 @@
 //! driver that repeats them (`late`).
 
 use crate::mirror::Mirror;
+use crate::mirror::parts::index::PieceId;
 
 /// For so long after a replica has found no room, sweeps come before rebuilds.
 const SWEEPS_FIRST_MS: u64 = 10_000;
@@ -38,20 +39,20 @@ impl Mirror {
     }
 
     /// Requeues a write until the coding has caught up.
-    pub(in crate::mirror) fn wait_for_coding(&mut self, p: u32) {
+    pub(in crate::mirror) fn wait_for_coding(&mut self, p: PieceId) {
         self.throttled_until = self.now + 1_000;
         self.requeue_write(p);
     }
 
     /// Requeues a write that no replica has, to be tried again at the next tick.
     #[cold]
-    pub(in crate::mirror) fn wait_for_room(&mut self, p: u32) {
+    pub(in crate::mirror) fn wait_for_room(&mut self, p: PieceId) {
         self.crowded_until = self.now + 1_000;
         self.requeue_write(p);
     }
 
     /// The same without a lack of space.
-    pub(in crate::mirror) fn requeue_write(&mut self, p: u32) {
+    pub(in crate::mirror) fn requeue_write(&mut self, p: PieceId) {
         let piece = &mut self.pieces[p];
         (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
         let place = piece.place();

@@ -11,6 +11,7 @@ use crate::history::Epochs;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::sweep_queue::Visit;
 use crate::mirror::parts::task::{Stage, Work};
@@ -33,16 +34,16 @@ impl Mirror {
     }
 
     /// Whether zeros may hide a stripe. The coded layer decides when they are freed.
-    fn has_columns(&self, chunk: u32) -> bool {
-        self.config.code.columns.group(chunk).is_some() && !planted::on(Bug::ZerosSwept)
+    fn has_columns(&self, chunk: ChunkNo) -> bool {
+        self.config.code.columns.group(chunk.0).is_some() && !planted::on(Bug::ZerosSwept)
     }
 
-    pub(in crate::mirror) fn pick_to_sweep(&mut self) -> Option<(u32, u8, Work)> {
+    pub(in crate::mirror) fn pick_to_sweep(&mut self) -> Option<(ChunkNo, u8, Work)> {
         for look in 0..LOOKS_MAX {
             // Regions that cannot begin must not keep the pass from the other chunks.
             let visit = self.sweeps.take(look == LOOKS_MAX - 1)?;
             self.load(visit.chunk);
-            let chunk = &self.chunks[visit.chunk as usize];
+            let chunk = &self.chunks[visit.chunk];
             if (chunk.unsettled | chunk.busy()) >> visit.region & 1 == 0 && self.may_sync(visit.chunk) {
                 return Some((visit.chunk, visit.region, Work::Sweep(visit)));
             }
@@ -52,13 +53,13 @@ impl Mirror {
     }
 
     /// Queues a region in which a record may have lost its last data.
-    pub(in crate::mirror) fn sweep_later(&mut self, chunk: u32, region: u8) {
+    pub(in crate::mirror) fn sweep_later(&mut self, chunk: ChunkNo, region: u8) {
         if !self.config.history.is_plain() && !self.has_columns(chunk) {
             self.sweep_discards(chunk, region);
         }
     }
 
-    pub(in crate::mirror) fn sweep_discards(&mut self, chunk: u32, region: u8) {
+    pub(in crate::mirror) fn sweep_discards(&mut self, chunk: ChunkNo, region: u8) {
         self.sweeps.add(Visit {
             chunk,
             region,
@@ -67,7 +68,7 @@ impl Mirror {
         });
     }
 
-    pub(in crate::mirror) fn sweep_region(&mut self, chunk: u32, region: u8) {
+    pub(in crate::mirror) fn sweep_region(&mut self, chunk: ChunkNo, region: u8) {
         self.sweeps.add(Visit {
             chunk,
             region,
@@ -76,7 +77,7 @@ impl Mirror {
     }
 
     /// Ends the visit of a task that has stopped working.
-    pub(in crate::mirror) fn end_visit(&mut self, t: usize, done: bool) {
+    pub(in crate::mirror) fn end_visit(&mut self, t: TaskId, done: bool) {
         let task = &self.tasks[t];
         let visit = match task.work {
             Work::Sweep(visit) => visit,
@@ -105,7 +106,7 @@ impl Mirror {
     }
 
     /// Looks at the records of an epoch that is equal on all members, and starts the merges.
-    pub(in crate::mirror) fn sweep_epoch(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn sweep_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let views = self.views();
         let task = &mut self.tasks[t];
         task.stage = Stage::Merging;
@@ -171,7 +172,7 @@ impl Mirror {
 
     pub(in crate::mirror) fn install_on_all(
         &mut self,
-        t: usize,
+        t: TaskId,
         e: usize,
         epoch: Version,
         what: (ExtentImage, BlockMask, Payload),
@@ -200,7 +201,7 @@ impl Mirror {
     }
 
     /// Removes the records that have only zeros and cover nothing, once all epochs were looked at.
-    pub(in crate::mirror) fn sweep_zeros(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn sweep_zeros(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         let task = &self.tasks[t];
         let is_bare = || !task.codes() && self.bare_regions(task.chunk) >> task.region & 1 != 0;
         if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
@@ -208,7 +209,7 @@ impl Mirror {
         }
         let (history, task) = (&self.config.history, &self.tasks[t]);
         // A clone may read a stale replica, on which the older records are still there.
-        let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk as usize].len();
+        let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk].len();
         let can_free = !history.has_clones || is_whole && !self.has_columns(task.chunk);
         if !can_free || task.given_up | task.in_doubt != 0 {
             return;
@@ -239,7 +240,7 @@ impl Mirror {
     }
 
     /// Removes the records that are not needed any more. All members are flushed.
-    pub(in crate::mirror) fn remove_records(&mut self, t: usize, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn remove_records(&mut self, t: TaskId, out: &mut Vec<Effect>) {
         self.tasks[t].stage = Stage::Flushing;
         for (e, epoch) in std::mem::take(&mut self.tasks[t].removals) {
             self.install_on_all(

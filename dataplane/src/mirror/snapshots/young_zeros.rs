@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use crate::ids::Version;
 use crate::mirror::Mirror;
+use crate::mirror::parts::index::ChunkNo;
 use crate::stripe::Record;
 
 #[derive(Debug, Default)]
@@ -19,7 +20,7 @@ pub(in crate::mirror) struct YoungZeros {
     /// When the versions up to this one are old enough.
     next: Option<(u64, Version)>,
     /// The regions that are swept again then.
-    regions: BTreeSet<(u32, u8)>,
+    regions: BTreeSet<(ChunkNo, u8)>,
 }
 
 impl YoungZeros {
@@ -31,7 +32,7 @@ impl YoungZeros {
 
 impl Mirror {
     /// Whether a record of zeros has to stay for now. If so, its region is swept again later.
-    pub(super) fn keeps_zeros(&mut self, place: (u32, u8), record: Record) -> bool {
+    pub(super) fn keeps_zeros(&mut self, place: (ChunkNo, u8), record: Record) -> bool {
         let stays = self.limits.keep_zeros_ms > 0 && record.image.version > self.young_zeros.old;
         if stays {
             self.sweep_when_old(place, record.image.version);
@@ -40,11 +41,11 @@ impl Mirror {
     }
 
     /// Sweeps a region after the delay.
-    pub(super) fn sweep_soon(&mut self, place: (u32, u8)) {
+    pub(super) fn sweep_soon(&mut self, place: (ChunkNo, u8)) {
         self.sweep_when_old(place, Version::ZERO);
     }
 
-    fn sweep_when_old(&mut self, place: (u32, u8), version: Version) {
+    fn sweep_when_old(&mut self, place: (ChunkNo, u8), version: Version) {
         let next = (
             self.now + self.limits.keep_zeros_ms,
             self.versions.last().max(version),

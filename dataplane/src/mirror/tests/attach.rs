@@ -128,7 +128,7 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     scene.mirror.attach(&mut scene.out);
     scene.chunk(0);
     scene.pass(0, 100);
-    assert!(!scene.mirror.chunks.is_loaded(0) && scene.mirror.phase() == Phase::Attaching);
+    assert!(!scene.mirror.chunks.is_loaded(ChunkNo(0)) && scene.mirror.phase() == Phase::Attaching);
     scene.disk_comes(2);
     scene.disk_comes(3);
     scene.pass(200, 4_000);

@@ -28,7 +28,7 @@ fn a_sweep_is_urgent_while_a_comparison_or_hashing_waits_for_it() {
         let mut scene = Scene::of(Limits::default(), &[&[1, 2]]);
         scene.pass(0, 2_000);
         scene.allow(Allowance::default());
-        scene.mirror.sweep_region(0, 0);
+        scene.mirror.sweep_region(ChunkNo(0), 0);
         assert_eq!(scene.mirror.backlog(), Some(Backlog::Sweep));
         match hashes {
             true => _ = scene.hash(1),
@@ -83,7 +83,7 @@ fn a_sweep_goes_before_a_rebuild_only_if_the_replica_lacked_room() {
         scene.disk_comes(3);
         scene.pass(5_100, 6_000);
         assert_eq!(scene.mirror.backlog(), Some(Backlog::OneCopy));
-        scene.mirror.sweep_region(0, 9);
+        scene.mirror.sweep_region(ChunkNo(0), 9);
         scene.allow(ONE_REGION);
         assert_eq!(scene.mirror.sweeps.is_waiting(), !lacked_room);
     }
@@ -96,7 +96,7 @@ fn a_repair_needs_no_allowance() {
     scene.allow(Allowance::default());
     scene.rotted = true;
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 2_200);
     assert!(!scene.rotted);
 }

@@ -145,7 +145,7 @@ fn ripening() -> Scene {
 fn hide_stripe(scene: &mut Scene, arena: &Arena) {
     scene.submit(0, OpKind::Write, arena);
     scene.play();
-    let key = scene.mirror.chunk_ref(0, 0).key;
+    let key = scene.mirror.chunk_ref(ChunkNo(0), 0).key;
     let image = ExtentImage {
         version: scene.newest[0],
         ..full()
@@ -300,7 +300,7 @@ fn a_repeated_resync_flushes_although_it_has_nothing_to_copy() {
     let mut scene = unvisited(&arena);
     scene.pass(2_600, 4_000);
     scene.flushes_lost.push(VolumeDisk(1));
-    scene.mirror.unsettle(0, 0);
+    scene.mirror.unsettle(ChunkNo(0), 0);
     scene.pass(4_100, 4_500);
     assert_eq!(scene.mirror.unsettled, 1);
     answer_stuck(&mut scene, || Reply::Done);
@@ -434,8 +434,8 @@ impl Scene {
         let base = scene.add_coded_base();
         scene.follow();
         scene.play();
-        scene.mirror.load(0);
-        let key = scene.mirror.chunk_ref(0, 0).key;
+        scene.mirror.load(ChunkNo(0));
+        let key = scene.mirror.chunk_ref(ChunkNo(0), 0).key;
         let zeros = ExtentImage {
             version: Version(0x20),
             zero: !0,
@@ -521,7 +521,7 @@ fn a_base_that_was_lifted_before_its_answer_shows_no_hole() {
     scene.mirror.replied(scene.stuck[0], absent, &mut scene.out);
     scene.pass(1_100, 3_000);
     assert_eq!(
-        [0, 1].map(|e| scene.mirror.is_hole((0, e))),
+        [0, 1].map(|e| scene.mirror.is_hole((ChunkNo(0), e))),
         [Some(false), Some(true)]
     );
     assert!(scene.has_own_stripe());
@@ -533,9 +533,9 @@ fn the_holes_of_a_base_are_found_once_its_salvage_has_ended() {
     for (salvage, is_hole) in [(Some(Arc::default()), false), (None, true)] {
         base.salvage = salvage;
         scene.mirror.set_bases(vec![base.clone()], &mut scene.out);
-        scene.mirror.probe_in_background((0, 0), &mut scene.out);
+        scene.mirror.probe_in_background((ChunkNo(0), 0), &mut scene.out);
         scene.play();
-        assert_eq!(scene.mirror.is_hole((0, 0)), Some(is_hole));
+        assert_eq!(scene.mirror.is_hole((ChunkNo(0), 0)), Some(is_hole));
     }
 }
 

@@ -155,8 +155,8 @@ fn a_merge_that_one_replica_lacks_does_not_become_stable() {
     holds_without(Bug::MergeStableEarly, || {
         let arena = Arena::new(1).unwrap();
         let mut scene = Scene::settled(&arena);
-        scene.mirror.load(0);
-        let key = scene.mirror.chunk_ref(0, 0).key;
+        scene.mirror.load(ChunkNo(0));
+        let key = scene.mirror.chunk_ref(ChunkNo(0), 0).key;
         let record = |(disk, n): (u16, u16)| {
             let image = crate::replica::ExtentImage {
                 version: Version(1),

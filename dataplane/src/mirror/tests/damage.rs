@@ -8,8 +8,8 @@ const FIRST: Damage = Damage {
 };
 
 fn scrub(scene: &mut Scene) -> Vec<Damage> {
-    scene.mirror.load(0);
-    scene.mirror.check_region((0, 0));
+    scene.mirror.load(ChunkNo(0));
+    scene.mirror.check_region((ChunkNo(0), 0));
     let now = scene.mirror.now;
     scene.pass(now + 100, now + 1_000);
     std::mem::take(&mut scene.damage)
@@ -32,7 +32,7 @@ fn reports_are_limited_and_begin_again() {
     let mut flood = |now| {
         let mut out = Vec::new();
         scene.pass(now, now);
-        (0..1000).for_each(|_| scene.mirror.report_damage((0, 0), None, &mut out));
+        (0..1000).for_each(|_| scene.mirror.report_damage((ChunkNo(0), 0), None, &mut out));
         out.len()
     };
     assert_eq!([flood(3_000), flood(4_000), flood(14_000)], [16, 0, 16]);
@@ -48,10 +48,11 @@ fn a_bad_block_is_reported_for_the_views_that_show_it() {
     std::sync::Arc::make_mut(&mut scene.mirror.config.history).retained = vec![early, late];
     let mut report = |overwritten: (u64, u16)| {
         let mut out = Vec::new();
-        scene.mirror.tasks[0].known = vec![(Version(overwritten.0), [overwritten.1; EXTENTS_PER_REGION])];
+        scene.mirror.tasks[TaskId::default()].known =
+            vec![(Version(overwritten.0), [overwritten.1; EXTENTS_PER_REGION])];
         scene
             .mirror
-            .report_record((0, 0), (Version::ZERO, 0b10), &mut out);
+            .report_record((TaskId::default(), 0), (Version::ZERO, 0b10), &mut out);
         out.pop().map(|effect| match effect {
             Effect::Damaged(damage) => damage.snapshots,
             other => panic!("{other:?}"),

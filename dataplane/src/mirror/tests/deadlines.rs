@@ -40,7 +40,7 @@ impl Scene {
     }
 
     fn queue_merges(&mut self) {
-        (0..64).for_each(|region| self.mirror.sweep_region(0, region));
+        (0..64).for_each(|region| self.mirror.sweep_region(ChunkNo(0), region));
     }
 }
 

@@ -116,7 +116,7 @@ fn a_disk_that_completes_no_writes_is_abandoned() {
     for now in (2_100..36_000).step_by(1_000) {
         // Both disks are asked for digests.
         scene.chunk(1).check = 2;
-        scene.mirror.queue_work(1);
+        scene.mirror.queue_work(ChunkNo(1));
         scene.pass(now, now + 900);
     }
     assert!(scene.done.contains(&(OpId(1), Ok(()), false)), "{:?}", scene.done);
@@ -180,7 +180,7 @@ fn a_resync_does_not_wait_for_a_stuck_request_on_a_busy_disk() {
     scene.reads_lost.push(VolumeDisk(0));
     scene.rebuilds = true;
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     for now in (2_100..12_000).step_by(1_000) {
         scene.busy(now);
     }
@@ -229,7 +229,7 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
                     scene.digests_lost.push(VolumeDisk(1));
                 }
                 scene.chunk(0).check = 1;
-                scene.mirror.queue_work(0);
+                scene.mirror.queue_work(ChunkNo(0));
             }
         }
         for now in (2_100..24_000).step_by(1_000) {
@@ -395,7 +395,7 @@ fn no_region_is_starved() {
     let mut had = 0;
     for _ in 0..REGIONS_PER_CHUNK {
         scene.chunk(0).check = !0;
-        scene.mirror.queue_work(0);
+        scene.mirror.queue_work(ChunkNo(0));
         let (_, region, _) = scene.mirror.pick().unwrap();
         had |= 1u64 << region;
     }
@@ -434,7 +434,7 @@ fn a_replica_is_rebuilt_while_a_digest_of_its_predecessor_hangs() {
     let mut scene = Scene::settled(&arena);
     scene.digests_lost.push(VolumeDisk(1));
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 6_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
     scene.rebuilds = true;

@@ -165,7 +165,7 @@ fn all_postponed_chunks_are_retried() {
     let mut tried = std::collections::BTreeSet::new();
     for _ in 0..3 {
         for c in 0..chunks {
-            mirror.agenda.put_off.insert(c);
+            mirror.agenda.put_off.insert(ChunkNo(c));
         }
         mirror.retry();
         tried.extend(std::iter::from_fn(|| mirror.agenda.due.pop()));

@@ -75,7 +75,7 @@ fn differing_replicas_are_not_read_before_their_resync() {
     scene.first[1] = Default::default();
     scene.reads_lost.push(VolumeDisk(0));
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 2_200);
     assert!(!scene.stuck.is_empty(), "the copy should be in flight");
     let stable = scene.mirror.status().stable;
@@ -129,7 +129,7 @@ fn no_power_loss_is_reported_if_a_replica_under_promotion_has_the_data() {
     scene.pass(0, 2_000);
     scene.undecided = true;
     scene.chunk(0).locked = 0;
-    scene.mirror.touch(0);
+    scene.mirror.touch(ChunkNo(0));
     scene.pass(2_100, 4_000);
     assert!(matches!(
         scene.proposed[..],
@@ -187,7 +187,7 @@ fn one_corrupt_read_does_not_mark_a_block_lost() {
     // Schedule the region for verification.
     scene.flicker.set(true);
     (scene.chunk(0).locked, scene.chunk(0).check) = (0, 1);
-    scene.mirror.touch(0);
+    scene.mirror.touch(ChunkNo(0));
     scene.pass(4_100, 10_000);
     assert!(!scene.flicker.get());
     assert_eq!([scene.first[0].lost, scene.first[1].lost], [0, 0]);
@@ -214,7 +214,7 @@ fn time_without_read_attempts_does_not_mark_a_block_lost() {
                 scene.chunk(0).locked = 1;
                 scene.pass(2_600, 60_000);
                 scene.chunk(0).locked = 0;
-                scene.mirror.touch(0);
+                scene.mirror.touch(ChunkNo(0));
             }
             _ => {}
         }
@@ -279,7 +279,7 @@ fn a_bad_block_found_just_before_a_comparison_is_repaired() {
     scene.read(2, &arena);
     assert_eq!(scene.stuck.len(), 2);
     scene.chunk(0).compare = 1;
-    scene.mirror.touch(0);
+    scene.mirror.touch(ChunkNo(0));
     scene.pass(2_100, 2_200);
     scene.reads_lost.clear();
     let read = |bad| Reply::Read {
@@ -377,7 +377,7 @@ fn unique_blocks_are_copied_from_a_rotten_replica_before_it_is_dropped() {
         ..Default::default()
     };
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 4_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
     assert_eq!(scene.bad[0], 0);
@@ -404,7 +404,7 @@ fn rotten_replicas_that_need_each_other_stay() {
             };
         }
         scene.chunk(0).check = 1;
-        scene.mirror.queue_work(0);
+        scene.mirror.queue_work(ChunkNo(0));
         scene.pass(2_100, 4_000);
         assert_ne!(scene.digests, 0);
         let stale = scene.config.chunks[0]
@@ -426,7 +426,7 @@ fn a_rebuilt_replica_is_no_longer_suspect() {
     scene.suspect.clear();
     scene.pass(2_100, 6_000);
     assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
-    scene.mirror.unsettle(0, 0);
+    scene.mirror.unsettle(ChunkNo(0), 0);
     scene.disk_goes(1);
     scene.pass(6_100, 8_000);
     assert_eq!(scene.config.chunks[0][0].state, SlotState::Stale);
@@ -486,7 +486,7 @@ fn the_given_up_mark_is_removed_only_after_a_flush() {
     }
     (scene.filled, scene.rotted, scene.given_up) = (true, true, [1, 1, 0]);
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 4_000);
     assert!(!scene.rotted);
     assert_eq!(scene.given_up, [0; 3]);

@@ -68,7 +68,7 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     scene.flushes_lost.push(VolumeDisk(1));
     scene.submit(1, OpKind::Write, &arena);
     scene.chunk(0).locked = 0;
-    scene.mirror.touch(0);
+    scene.mirror.touch(ChunkNo(0));
     scene.pass(5_100, 6_000);
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
     assert_eq!(scene.chunk(0).slots[1].clean, !0);
@@ -94,14 +94,14 @@ fn a_repair_that_the_last_replica_has_no_room_for_is_retried() {
     (scene.first[0].valid, scene.first[1].valid) = (0b11, 0b11);
     scene.bad = [0b01, 0b10, 0];
     scene.installs_lost = vec![VolumeDisk(0), VolumeDisk(1)];
-    scene.mirror.check_region((0, 0));
+    scene.mirror.check_region((ChunkNo(0), 0));
     scene.pass(5_100, 5_100);
     let [last, rebuilding] = scene.stuck[..] else {
         panic!("both replicas should be repaired: {:?}", scene.stuck);
     };
     let refused = Reply::Refused(Status::NoSpace);
     scene.mirror.replied(last, refused, &mut scene.out);
-    assert!(scene.mirror.agenda.put_off.contains(0));
+    assert!(scene.mirror.agenda.put_off.contains(ChunkNo(0)));
     scene.mirror.replied(rebuilding, Reply::Done, &mut scene.out);
     scene.installs_lost.clear();
     scene.pass(5_200, 7_000);

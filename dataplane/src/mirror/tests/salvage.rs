@@ -27,6 +27,6 @@ fn a_reassigned_replica_is_erased_unless_the_control_state_keeps_it() {
         scene.config.chunks.edit(0)[1] = slot;
         scene.config.config += 1;
         scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
-        assert_eq!(scene.mirror.lacks_old_copy(0, 1), !is_kept);
+        assert_eq!(scene.mirror.lacks_old_copy(ChunkNo(0), 1), !is_kept);
     }
 }

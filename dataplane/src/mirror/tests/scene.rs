@@ -423,15 +423,15 @@ impl Scene {
         let mut scene = Scene::equal_and_rebuilding(arena);
         scene.undecided = true;
         scene.chunk(0).locked = 0;
-        scene.mirror.touch(0);
+        scene.mirror.touch(ChunkNo(0));
         scene.pass(5_100, 6_000);
         assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
         scene
     }
 
     pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::parts::chunk::Chunk {
-        self.mirror.load(c);
-        &mut self.mirror.chunks[c as usize]
+        self.mirror.load(ChunkNo(c));
+        &mut self.mirror.chunks[ChunkNo(c)]
     }
 
     /// Moves a slot of the first chunk to another disk.

@@ -10,7 +10,7 @@ fn waiting(disks: &[u128], backlog: Backlog) -> Scene {
     scene.pass(0, 2_000);
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     if matches!(backlog, Backlog::Sweep | Backlog::UrgentSweep) {
-        (0..64).for_each(|region| scene.mirror.sweep_region(0, region));
+        (0..64).for_each(|region| scene.mirror.sweep_region(ChunkNo(0), region));
     }
     match backlog {
         Backlog::OneCopy | Backlog::Rebuild => {
@@ -63,8 +63,8 @@ fn a_verification_keeps_its_pace_beside_the_work_of_an_unavailable_volume() {
 fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
     let mut scenes = [Backlog::Sweep, Backlog::Verifying].map(|backlog| waiting(&[1, 2], backlog));
     let mut shares = Shares::new();
-    scenes[0].mirror.load(0);
-    scenes[0].mirror.pause(0);
+    scenes[0].mirror.load(ChunkNo(0));
+    scenes[0].mirror.pause(ChunkNo(0));
     tick(&mut shares, &mut scenes, 1);
     scenes[0].pass(9_100, 10_000);
     for (bytes, left) in [(0, 63), (0, 63), (1, 62)] {
@@ -78,8 +78,8 @@ fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
 fn a_sweep_keeps_its_share_while_comparisons_have_all_tasks() {
     let mut scenes = [waiting(&[1, 2], Backlog::Sweep)];
     let scene = &mut scenes[0];
-    scene.mirror.load(0);
-    (32..36).for_each(|region| scene.mirror.check_region((0, region)));
+    scene.mirror.load(ChunkNo(0));
+    (32..36).for_each(|region| scene.mirror.check_region((ChunkNo(0), region)));
     // As in a reactor, the allowance comes before any reply to the requests of the tick.
     scene.mirror.tick(9_100, &mut scene.out);
     tick(&mut Shares::new(), &mut scenes, 1);

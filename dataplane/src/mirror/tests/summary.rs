@@ -63,7 +63,7 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
     let task: Step = |scene, _| {
         scene.digests_lost.push(VolumeDisk(0));
         scene.chunk(0).check = 1;
-        scene.mirror.sync_queue.chunks.insert(0);
+        scene.mirror.sync_queue.chunks.insert(ChunkNo(0));
         scene.pass(5_100, 5_100);
         assert_eq!(scene.chunk(0).locked, 1);
         // A sweep or a comparison has no such mark.

@@ -8,6 +8,7 @@ use crate::config::SlotState;
 use crate::ids::Version;
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::{ReplicaFault, slots, slots_where};
+use crate::mirror::parts::index::ChunkNo;
 use crate::replica::Age;
 
 impl Mirror {
@@ -27,7 +28,7 @@ impl Mirror {
     }
 
     /// For each disk whether it is older, and the chunks with a replica that may be.
-    fn compare_ages(&mut self) -> (Vec<bool>, Vec<u32>) {
+    fn compare_ages(&mut self) -> (Vec<bool>, Vec<ChunkNo>) {
         let mut ages = Vec::from_iter(
             self.disks
                 .iter_mut()
@@ -66,7 +67,7 @@ impl Mirror {
                     is_older[if newest > version { holder } else { d }] = true;
                 } else if age.newest < version {
                     // A crash may have interrupted the removal of that record.
-                    unsure.push(age.chunk.key.chunk);
+                    unsure.push(ChunkNo(age.chunk.key.chunk));
                 }
             }
         }
@@ -74,15 +75,15 @@ impl Mirror {
     }
 
     /// A comparison would bring back the records that were removed since, so an older replica is dropped if another has all writes.
-    fn drop_older_replicas(&mut self, c: u32, is_older: &[bool]) {
+    fn drop_older_replicas(&mut self, c: ChunkNo, is_older: &[bool]) {
         self.load(c);
-        let chunk = &self.chunks[c as usize];
+        let chunk = &self.chunks[c];
         let older = slots_where(chunk.in_sync, |i| {
             is_older[usize::from(chunk.slots[usize::from(i)].disk)]
         });
         let keeps = |i: u8| {
             let disk = self.disks[usize::from(chunk.slots[usize::from(i)].disk)].uuid;
-            let mut list = self.config.chunks[c as usize].iter();
+            let mut list = self.config.chunks[c].iter();
             list.any(|slot| slot.disk == disk && self.keeps(slot))
         };
         let has_all = |i: u8| {

@@ -9,6 +9,7 @@
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::task::{Survey, Task};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::ExtentDigest;
@@ -29,7 +30,7 @@ impl Task {
 
 impl Mirror {
     /// Begins or continues a survey with the digests that have arrived. Returns whether the task waits for further ones.
-    pub(super) fn survey_beneath(&mut self, t: usize, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn survey_beneath(&mut self, t: TaskId, out: &mut Vec<Effect>) -> bool {
         let history = &self.config.history;
         let task = &mut self.tasks[t];
         if task.survey.is_running {
@@ -64,7 +65,7 @@ impl Mirror {
     }
 
     /// Hides from a task's plans the records that an in-sync replica has removed. They go with the task's leftovers.
-    pub(super) fn defer_removed(&mut self, t: usize) {
+    pub(super) fn defer_removed(&mut self, t: TaskId) {
         let task = &self.tasks[t];
         if task.epoch == Version::ZERO || task.epoch != task.survey.epoch {
             return;
