@@ -277,8 +277,8 @@ impl Mirror {
         assert_eq!(self.phase, Phase::New, "a mirror is attached once");
         self.phase = Phase::Attaching;
         self.started = self.now;
-        for d in 0..self.disks.len() {
-            self.seal(d, out);
+        for disk_no in 0..self.disks.len() {
+            self.seal(disk_no, out);
         }
         self.agenda.changed = true;
         self.pump(out);
@@ -403,8 +403,8 @@ impl Mirror {
 
     #[inline(always)]
     fn run_pieces(&mut self, out: &mut Vec<Effect>) {
-        while let Some(p) = self.conflicts.next_runnable() {
-            self.run(p, out);
+        while let Some(piece_id) = self.conflicts.next_runnable() {
+            self.run(piece_id, out);
         }
     }
 
@@ -459,13 +459,13 @@ impl Mirror {
         let waiting = self
             .disks
             .iter()
-            .any(|d| d.counted > 0 && d.last_write > d.flushed_to);
+            .any(|disk| disk.counted > 0 && disk.last_write > disk.flushed_to);
         if waiting {
             // Only reachable disks can be flushed. The next owner proposes to mark the replicas on the others stale.
             let mut sent = false;
-            for d in 0..self.disks.len() {
-                if self.disks[d].sealed {
-                    sent |= self.flush_disk(d, out);
+            for disk_no in 0..self.disks.len() {
+                if self.disks[disk_no].sealed {
+                    sent |= self.flush_disk(disk_no, out);
                 }
             }
             if sent {
@@ -514,14 +514,14 @@ impl Mirror {
     }
 
     /// The reference by which requests address the replica in a slot.
-    pub(super) fn chunk_ref(&self, c: ChunkNo, slot: u8) -> ChunkRef {
+    pub(super) fn chunk_ref(&self, chunk_no: ChunkNo, slot: u8) -> ChunkRef {
         ChunkRef {
             key: ChunkKey {
                 volume: self.config.id,
                 layer: self.config.head,
-                chunk: c.0,
+                chunk: chunk_no.0,
             },
-            incarnation: self.chunks[c].slots[usize::from(slot)].incarnation,
+            incarnation: self.chunks[chunk_no].slots[usize::from(slot)].incarnation,
         }
     }
 }

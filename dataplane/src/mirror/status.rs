@@ -6,8 +6,8 @@ use crate::ids::{EXTENT, REGION};
 
 impl Mirror {
     /// Brings the counts up to date with the chunk.
-    pub(super) fn recount(&mut self, c: ChunkNo) {
-        let chunk = &mut self.chunks[c];
+    pub(super) fn recount(&mut self, chunk_no: ChunkNo) {
+        let chunk = &mut self.chunks[chunk_no];
         let new = chunk.tally();
         let old = std::mem::replace(&mut chunk.counted, new);
         self.tally.exchange(old, new);

@@ -75,18 +75,18 @@ impl Store {
                 return true;
             }
         };
-        let Some(i) = self.ops.take(tag.0, header, request) else {
+        let Some(id) = self.ops.take(tag.0, header, request) else {
             return false;
         };
-        self.ops[i].may_carry =
+        self.ops[id].may_carry =
             matches!(request, Request::Write { span, crc: Crc::U, .. } if span.count <= carry::BLOCKS_MAX);
         if mask == 0 {
-            self.ops[i].place = place;
-            self.advance(i, out);
-        } else if self.ops.order(i, place, extent, mask, exclusive) {
-            self.advance(i, out);
+            self.ops[id].place = place;
+            self.advance(id, out);
+        } else if self.ops.order(id, place, extent, mask, exclusive) {
+            self.advance(id, out);
         } else {
-            self.ops[i].step = Step::Ordered;
+            self.ops[id].step = Step::Ordered;
         }
         true
     }

@@ -192,17 +192,17 @@ impl Store {
             };
             // A free behind a carried discard would ask for its flushes.
             if is_wanted && (dropping || !self.is_upgraded() || !self.ops.is_carrying(place, extent)) {
-                let Some(i) = self.ops.take_free(self.is_zero_already(place, slot & !EMPTY)) else {
+                let Some(id) = self.ops.take_free(self.is_zero_already(place, slot & !EMPTY)) else {
                     break;
                 };
                 self.tables.chunks[place as usize].freeing += 1;
-                if self.ops.order(i, place, extent, u16::MAX, true) {
-                    self.advance(i, out);
+                if self.ops.order(id, place, extent, u16::MAX, true) {
+                    self.advance(id, out);
                     if self.failed.is_some() {
                         return;
                     }
                 } else {
-                    self.ops[i].step = Step::Ordered;
+                    self.ops[id].step = Step::Ordered;
                 }
             }
             let chunk = &mut self.tables.chunks[place as usize];

@@ -172,15 +172,15 @@ impl Cache {
 
     /// The operations that wait for a frame's page to be loaded.
     #[inline]
-    pub(super) fn waiters(&mut self, f: u32) -> &mut List {
-        &mut self.frames[f as usize].waiters
+    pub(super) fn waiters(&mut self, frame_no: u32) -> &mut List {
+        &mut self.frames[frame_no as usize].waiters
     }
 
     /// The read of a frame's page has ended. Returns the page and the operations that waited for it. If the read failed
     /// or the page's checksums are wrong, the caller fails the disk, and the frame is not used any more.
-    pub(super) fn loaded(&mut self, f: u32) -> (u32, List) {
+    pub(super) fn loaded(&mut self, frame_no: u32) -> (u32, List) {
         (self.loading, self.is_exhausted) = (self.loading - 1, false);
-        let frame = &mut self.frames[f as usize];
+        let frame = &mut self.frames[frame_no as usize];
         frame.held = Held::Page;
         (frame.page, std::mem::replace(&mut frame.waiters, List::EMPTY))
     }
@@ -192,8 +192,8 @@ impl Cache {
 
     /// Marks a frame dirty.
     #[inline]
-    pub(super) fn mark_dirty(&mut self, f: u32) {
-        let frame = &mut self.frames[f as usize];
+    pub(super) fn mark_dirty(&mut self, frame_no: u32) {
+        let frame = &mut self.frames[frame_no as usize];
         if !frame.dirty {
             frame.dirty = true;
             self.dirty += 1;
@@ -201,8 +201,8 @@ impl Cache {
     }
 
     /// Records that a checkpoint has copied the frame's page and is writing the copy.
-    pub(super) fn begin_write(&mut self, f: u32) {
-        let frame = &mut self.frames[f as usize];
+    pub(super) fn begin_write(&mut self, frame_no: u32) {
+        let frame = &mut self.frames[frame_no as usize];
         assert!(frame.dirty && !frame.writing);
         frame.dirty = false;
         frame.writing = true;
@@ -210,13 +210,13 @@ impl Cache {
     }
 
     /// Records that the copy was written and read back.
-    pub(super) fn end_write(&mut self, f: u32) {
-        (self.frames[f as usize].writing, self.is_exhausted) = (false, false);
+    pub(super) fn end_write(&mut self, frame_no: u32) {
+        (self.frames[frame_no as usize].writing, self.is_exhausted) = (false, false);
     }
 
     /// The page that a frame holds.
-    pub(super) fn page(&self, f: u32) -> u32 {
-        self.frames[f as usize].page
+    pub(super) fn page(&self, frame_no: u32) -> u32 {
+        self.frames[frame_no as usize].page
     }
 
     /// The number of frames.
@@ -230,8 +230,8 @@ impl Cache {
         self.dirty
     }
 
-    pub(super) fn is_frame_dirty(&self, f: u32) -> bool {
-        self.frames[f as usize].dirty
+    pub(super) fn is_frame_dirty(&self, frame_no: u32) -> bool {
+        self.frames[frame_no as usize].dirty
     }
 
     /// Whether fewer frames are clean than the reserve.
@@ -248,10 +248,10 @@ impl Cache {
 
     /// Notes that the log has to get the record of a slot.
     #[inline]
-    pub(super) fn note_change(&mut self, f: u32, slot: u32) {
-        let changed = &mut self.frames[f as usize].changed;
+    pub(super) fn note_change(&mut self, frame_no: u32, slot: u32) {
+        let changed = &mut self.frames[frame_no as usize].changed;
         if *changed == 0 {
-            self.changed.push_back(f);
+            self.changed.push_back(frame_no);
         }
         *changed |= 1 << (slot as usize % RECORDS_PER_PAGE);
     }

@@ -139,24 +139,24 @@ impl Store {
     #[inline(never)]
     pub(super) fn carry(
         &mut self,
-        i: OpId,
+        id: OpId,
         (slot, frame): (u32, u32),
         mut record: ExtentRecord,
         out: &mut Vec<Effect>,
     ) {
-        let Some(Request::Write { span, crcs, data, .. }) = self.ops[i].request else {
+        let Some(Request::Write { span, crcs, data, .. }) = self.ops[id].request else {
             unreachable!()
         };
-        let (place, count) = (self.ops[i].place, usize::from(span.count));
+        let (place, count) = (self.ops[id].place, usize::from(span.count));
         let Some(at) = self.carry.room(count, PAGES) else {
-            return self.write_in_place(i, out);
+            return self.write_in_place(id, out);
         };
         if !self.make_room_with(
             CHUNK_CHANGE + ENTRY_MAX + count * CARRIED_ENTRY,
             count as u64,
             out,
         ) {
-            return self.ops.await_journal(i);
+            return self.ops.await_journal(id);
         }
         let page = self.carry.page(at);
         let copy = self.arena.bytes_mut(page, count);
@@ -170,12 +170,12 @@ impl Store {
             .any(|block| looks_like_header(block))
             && !planted::on(Bug::HeaderCarried)
         {
-            return self.write_in_place(i, out);
+            return self.write_in_place(id, out);
         }
         self.journal_mark(place, 1 << (usize::from(span.extent) / EXTENTS_PER_REGION));
         // An opening finds the record together with the data, so no block is torn.
         record.first &= !span.mask();
-        let need = self.change_record(i, frame, slot, Record::Extent(record));
+        let need = self.change_record(id, frame, slot, Record::Extent(record));
         for block in span.first..span.first + span.count {
             let crc = crcs[usize::from(block)];
             self.journal
@@ -183,11 +183,11 @@ impl Store {
         }
         self.counters.writes += 1;
         self.counters.carried += 1;
-        self.enqueue(i, slot, need, (at, count));
+        self.enqueue(id, slot, need, (at, count));
     }
 
     /// Makes room to carry a merge or discard with so many blocks. Returns where its copy begins, or parks it.
-    pub(super) fn room_to_carry(&mut self, i: OpId, count: usize, out: &mut Vec<Effect>) -> Option<usize> {
+    pub(super) fn room_to_carry(&mut self, id: OpId, count: usize, out: &mut Vec<Effect>) -> Option<usize> {
         let at = self
             .carry
             .room(count, SHARED_PAGES)
@@ -195,7 +195,7 @@ impl Store {
         self.carry.is_full |= at.is_none();
         let size = CHUNK_CHANGE + 2 * ENTRY_MAX + count * CARRIED_ENTRY;
         if at.is_none() || !self.make_room_with(size, count as u64, out) {
-            self.ops.await_journal(i);
+            self.ops.await_journal(id);
             return None;
         }
         at
@@ -203,37 +203,37 @@ impl Store {
 
     /// Queues an operation whose entries are in the open journal block.
     #[inline]
-    pub(super) fn enqueue(&mut self, i: OpId, slot: u32, need: u64, (at, count): (usize, usize)) {
+    pub(super) fn enqueue(&mut self, id: OpId, slot: u32, need: u64, (at, count): (usize, usize)) {
         let page = self.carry.page(at);
         match count {
             0 => self.carry.fresh_empty += 1,
             _ => self.journal.attach(&self.arena, page, count),
         }
-        (self.ops[i].slot, self.ops[i].copy) = (slot, page as u32);
-        self.carry.queue.push_back((i, need, at));
+        (self.ops[id].slot, self.ops[id].copy) = (slot, page as u32);
+        self.carry.queue.push_back((id, need, at));
         (self.carry.next, self.carry.fresh) = (at + count, self.carry.fresh + count);
-        self.wait_journal(i);
+        self.wait_journal(id);
     }
 
     /// Starts a write again, and has it wait for what carrying would have spared it.
     #[cold]
-    pub(super) fn write_in_place(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        self.ops[i].may_carry = false;
-        if self.ops.blocked(i) {
-            self.ops[i].step = Step::Ordered;
+    pub(super) fn write_in_place(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        self.ops[id].may_carry = false;
+        if self.ops.blocked(id) {
+            self.ops[id].step = Step::Ordered;
         } else {
-            self.begin_write(i, out);
+            self.begin_write(id, out);
         }
     }
 
     /// Answers a carried write, whose journal block is written.
-    pub(super) fn answer_carried(&mut self, i: OpId, reply: Reply, out: &mut Vec<Effect>) {
+    pub(super) fn answer_carried(&mut self, id: OpId, reply: Reply, out: &mut Vec<Effect>) {
         out.push(Effect::Reply {
-            tag: Tag(self.ops[i].tag),
+            tag: Tag(self.ops[id].tag),
             reply,
         });
-        self.ops.tell_seals(i);
-        let op = &mut self.ops[i];
+        self.ops.tell_seals(id);
+        let op = &mut self.ops[id];
         op.step = Step::Carried;
         // From now on the mask has the blocks of the copy.
         match op.request {
@@ -241,20 +241,20 @@ impl Store {
             Some(Request::Zero { .. }) => op.mask = 0,
             _ => {}
         }
-        self.ops.wake_after(i);
+        self.ops.wake_after(id);
     }
 
     /// The arena page with the copy of a block.
-    fn copy_of(&self, i: OpId, block: u8) -> usize {
-        let op = &self.ops[i];
+    fn copy_of(&self, id: OpId, block: u8) -> usize {
+        let op = &self.ops[id];
         (op.copy + (op.mask & ((1 << block) - 1)).count_ones()) as usize
     }
 
     #[cold]
-    fn wipe(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let Wipe { blocks, vacated } = self.ops[i].wipe;
-        for (slot, blocks) in vacated.into_iter().chain([(self.ops[i].slot, blocks)]) {
-            mask_runs(blocks, |first, count| self.zero_data(i, slot, first, count, out));
+    fn wipe(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let Wipe { blocks, vacated } = self.ops[id].wipe;
+        for (slot, blocks) in vacated.into_iter().chain([(self.ops[id].slot, blocks)]) {
+            mask_runs(blocks, |first, count| self.zero_data(id, slot, first, count, out));
         }
     }
 
@@ -270,25 +270,25 @@ impl Store {
         let end = self.carry.queue.partition_point(|&(_, need, _)| need <= durable);
         // Newest first: a block gets only its last write.
         for n in (self.carry.sent..end).rev() {
-            let i = self.carry.queue[n].0;
-            let slot = self.ops[i].slot;
-            let region = usize::from(self.ops[i].extent) / EXTENTS_PER_REGION;
-            self.tables.chunks[self.ops[i].place as usize].marked |= 1 << region;
+            let id = self.carry.queue[n].0;
+            let slot = self.ops[id].slot;
+            let region = usize::from(self.ops[id].extent) / EXTENTS_PER_REGION;
+            self.tables.chunks[self.ops[id].place as usize].marked |= 1 << region;
             mask_runs(
-                self.ops[i].mask & !self.ops.being_written_to(i, slot),
+                self.ops[id].mask & !self.ops.being_written_to(id, slot),
                 |first, count| {
-                    let data = self.arena.payload(self.copy_of(i, first));
-                    self.write_data(i, slot, first, count, data, out);
+                    let data = self.arena.payload(self.copy_of(id, first));
+                    self.write_data(id, slot, first, count, data, out);
                 },
             );
         }
         // Oldest first, so that the back end can join the zeros of a stream.
         for n in self.carry.sent..end {
-            let i = self.carry.queue[n].0;
-            if !self.ops[i].is_write() {
-                self.wipe(i, out);
+            let id = self.carry.queue[n].0;
+            if !self.ops[id].is_write() {
+                self.wipe(id, out);
             }
-            self.carry.writing += usize::from(self.ops[i].ios > 0);
+            self.carry.writing += usize::from(self.ops[id].ios > 0);
         }
         self.carry.sent = self.carry.sent.max(end);
         if self.carry.writing == 0 {
@@ -313,14 +313,14 @@ impl Store {
     pub(super) fn release_carried(&mut self, out: &mut Vec<Effect>) {
         let covered = std::mem::take(&mut self.carry.covered);
         for _ in 0..covered {
-            let (i, ..) = self.carry.queue.pop_front().expect("it was counted");
-            if !self.ops[i].is_write()
-                && let Some((slot, _)) = self.ops[i].wipe.vacated
+            let (id, ..) = self.carry.queue.pop_front().expect("it was counted");
+            if !self.ops[id].is_write()
+                && let Some((slot, _)) = self.ops[id].wipe.vacated
             {
                 self.deallocated(slot);
                 self.release_slot(slot);
             }
-            self.end(i, Reply::Done, out);
+            self.end(id, Reply::Done, out);
         }
         if covered > 0 && std::mem::take(&mut self.carry.is_full) {
             self.ops.journal_moved();
@@ -331,11 +331,11 @@ impl Store {
     }
 
     /// Gives a read those of these blocks of a slot that carried writes hold. Returns the others.
-    pub(super) fn read_carried(&mut self, i: OpId, slot: u32, mut blocks: BlockMask) -> BlockMask {
-        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
+    pub(super) fn read_carried(&mut self, id: OpId, slot: u32, mut blocks: BlockMask) -> BlockMask {
+        let Some(Request::Read { span, data, .. }) = self.ops[id].request else {
             unreachable!()
         };
-        let mut earlier = self.ops.carrier_before(i);
+        let mut earlier = self.ops.carrier_before(id);
         while earlier != OpId::NONE && !planted::on(Bug::ReadSkipsCarried) {
             let held = if self.ops[earlier].slot == slot {
                 self.ops[earlier].mask & blocks
@@ -345,7 +345,7 @@ impl Store {
             mask_runs(held, |first, count| {
                 let from = self.arena.bytes(self.copy_of(earlier, first), count.into());
                 let to = data.advance(usize::from(first - span.first) * BLOCK);
-                let op = &mut self.ops[i];
+                let op = &mut self.ops[id];
                 let run = usize::from(first)..usize::from(first + count);
                 // SAFETY: the sender keeps the payload until the reply, and the copy does not change before its release.
                 unsafe {

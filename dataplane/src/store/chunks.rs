@@ -8,9 +8,9 @@ use crate::replica::{ChunkRef, Header, Request, Status};
 
 impl Store {
     #[cold]
-    pub(super) fn begin_create(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    pub(super) fn begin_create(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let Some(request @ (Request::CreateChunk(chunk) | Request::CreateInDoubt(chunk))) =
-            self.ops[i].request
+            self.ops[id].request
         else {
             unreachable!()
         };
@@ -18,18 +18,18 @@ impl Store {
         let incarnation = present.map(|p| self.tables.chunks[p as usize].entry.chunk.incarnation);
         if incarnation == Some(chunk.incarnation) {
             let need = self.journal.end();
-            return self.wait_flush(i, need, Step::LastFlush);
+            return self.wait_flush(id, need, Step::LastFlush);
         }
         if self.tables.dropped(chunk).is_some() || incarnation > Some(chunk.incarnation) {
-            self.refuse(i, Status::NoChunk, out);
+            self.refuse(id, Status::NoChunk, out);
             return;
         }
         if !self.tables.has_room() {
-            self.refuse(i, Status::NoSpace, out);
+            self.refuse(id, Status::NoSpace, out);
             return;
         }
         if !self.make_room(2 * ENTRY_MAX, out) {
-            self.ops.await_journal(i);
+            self.ops.await_journal(id);
             return;
         }
         if let Some(old) = present {
@@ -42,11 +42,11 @@ impl Store {
             (chunk.entry.in_doubt, chunk.is_new) = (u64::MAX, true);
         }
         let need = self.journal_chunk(place);
-        self.wait_flush(i, need, Step::LastFlush);
+        self.wait_flush(id, need, Step::LastFlush);
     }
 
-    pub(super) fn begin_drop(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let Some(Request::DropChunk(chunk)) = self.ops[i].request else {
+    pub(super) fn begin_drop(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let Some(Request::DropChunk(chunk)) = self.ops[id].request else {
             unreachable!()
         };
         let present = self
@@ -57,13 +57,13 @@ impl Store {
             None => self.journal.end(),
             Some(place) => {
                 if !self.make_room(ENTRY_MAX, out) {
-                    self.ops.await_journal(i);
+                    self.ops.await_journal(id);
                     return;
                 }
                 self.drop_chunk(place)
             }
         };
-        self.wait_flush(i, need, Step::LastFlush);
+        self.wait_flush(id, need, Step::LastFlush);
     }
 
     /// Drops a replica that no owner will use again, under `generation`. Drops nothing if the volume is sealed with a

@@ -177,18 +177,18 @@ impl Superblock {
     ///
     /// # Errors
     /// See [`SuperError`]. [`super::layout::Layout`] checks separately whether the areas fit the disk.
-    pub fn decode(b: &[u8]) -> Result<Self, SuperError> {
-        let magic = get_u64(b, 0);
+    pub fn decode(bytes: &[u8]) -> Result<Self, SuperError> {
+        let magic = get_u64(bytes, 0);
         if magic != SUPER_MAGIC {
-            let blank = b.iter().all(|&x| x == 0);
+            let blank = bytes.iter().all(|&x| x == 0);
             return Err(if blank {
                 SuperError::Blank
             } else {
                 SuperError::Foreign
             });
         }
-        let version = get_u32(b, 8);
-        let intact = blake3::hash(&b[..BLOCK - 32]).as_bytes()[..] == b[BLOCK - 32..BLOCK];
+        let version = get_u32(bytes, 8);
+        let intact = blake3::hash(&bytes[..BLOCK - 32]).as_bytes()[..] == bytes[BLOCK - 32..BLOCK];
         if intact && version > FORMAT_MERGES {
             return Err(SuperError::Newer(version));
         }
@@ -197,12 +197,12 @@ impl Superblock {
         }
         Ok(Superblock {
             format: version,
-            uuid: get_u128(b, 16),
-            blocks: get_u64(b, 32),
-            journal_blocks: get_u64(b, 40),
-            slots: get_u64(b, 48),
-            chunk_capacity: get_u32(b, 56),
-            volume_capacity: get_u32(b, 60),
+            uuid: get_u128(bytes, 16),
+            blocks: get_u64(bytes, 32),
+            journal_blocks: get_u64(bytes, 40),
+            slots: get_u64(bytes, 48),
+            chunk_capacity: get_u32(bytes, 56),
+            volume_capacity: get_u32(bytes, 60),
         })
     }
 }
@@ -275,64 +275,64 @@ pub struct CheckpointHeader {
 
 impl CheckpointHeader {
     /// Encodes the header for checkpoint area `area` (0 or 1).
-    pub fn encode(&self, seed: &Seed, area: u32, b: &mut [u8]) {
-        b[..BLOCK].fill(0);
-        put(b, 0, &HEADER_MAGIC.to_le_bytes());
-        put(b, 8, &FORMAT_VERSION.to_le_bytes());
-        put(b, 12, &area.to_le_bytes());
-        put(b, 16, &self.sequence.to_le_bytes());
-        put(b, 24, &self.tail.to_le_bytes());
-        put(b, 32, &self.tail_hash);
-        put(b, 64, &self.boot.to_le_bytes());
-        put(b, 80, &self.power.to_le_bytes());
-        put(b, 96, &self.volumes.to_le_bytes());
-        put(b, 100, &self.chunks.to_le_bytes());
-        put(b, 104, &u32::from(self.clean).to_le_bytes());
-        put(b, 112, &self.tables);
+    pub fn encode(&self, seed: &Seed, area: u32, bytes: &mut [u8]) {
+        bytes[..BLOCK].fill(0);
+        put(bytes, 0, &HEADER_MAGIC.to_le_bytes());
+        put(bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        put(bytes, 12, &area.to_le_bytes());
+        put(bytes, 16, &self.sequence.to_le_bytes());
+        put(bytes, 24, &self.tail.to_le_bytes());
+        put(bytes, 32, &self.tail_hash);
+        put(bytes, 64, &self.boot.to_le_bytes());
+        put(bytes, 80, &self.power.to_le_bytes());
+        put(bytes, 96, &self.volumes.to_le_bytes());
+        put(bytes, 100, &self.chunks.to_le_bytes());
+        put(bytes, 104, &u32::from(self.clean).to_le_bytes());
+        put(bytes, 112, &self.tables);
         for (n, window) in self.windows.iter().enumerate() {
-            put(b, 144 + 4 * n, &window.to_le_bytes());
+            put(bytes, 144 + 4 * n, &window.to_le_bytes());
         }
-        put(b, 160, &self.zeroed.to_le_bytes());
-        put(b, 184, &self.reach.map_or(0, |reach| reach + 1).to_le_bytes());
+        put(bytes, 160, &self.zeroed.to_le_bytes());
+        put(bytes, 184, &self.reach.map_or(0, |reach| reach + 1).to_le_bytes());
         if let Some(log) = &self.log {
-            put(b, 164, &log.lap.to_le_bytes());
-            put(b, 168, &log.tail.to_le_bytes());
-            put(b, 176, &log.head.to_le_bytes());
+            put(bytes, 164, &log.lap.to_le_bytes());
+            put(bytes, 168, &log.tail.to_le_bytes());
+            put(bytes, 176, &log.head.to_le_bytes());
             for (n, (first, count)) in log.runs.iter().enumerate() {
-                put(b, 192 + 8 * n, &first.to_le_bytes());
-                put(b, 196 + 8 * n, &count.to_le_bytes());
+                put(bytes, 192 + 8 * n, &first.to_le_bytes());
+                put(bytes, 196 + 8 * n, &count.to_le_bytes());
             }
         }
-        let hash = seed.hash(&b[..BLOCK], BLOCK - 32);
-        put(b, BLOCK - 32, &hash);
+        let hash = seed.hash(&bytes[..BLOCK], BLOCK - 32);
+        put(bytes, BLOCK - 32, &hash);
     }
 
     /// Decodes the header of checkpoint area `area`. Returns `None` if it is invalid.
-    pub fn decode(seed: &Seed, area: u32, b: &[u8]) -> Option<Self> {
-        let good = get_u64(b, 0) == HEADER_MAGIC
-            && get_u32(b, 8) == FORMAT_VERSION
-            && get_u32(b, 12) == area
-            && get_u64(b, 16) <= SEQUENCE_MAX
-            && get_u64(b, 24) <= SEQUENCE_MAX
-            && seed.hash(&b[..BLOCK], BLOCK - 32)[..] == b[BLOCK - 32..BLOCK];
+    pub fn decode(seed: &Seed, area: u32, bytes: &[u8]) -> Option<Self> {
+        let good = get_u64(bytes, 0) == HEADER_MAGIC
+            && get_u32(bytes, 8) == FORMAT_VERSION
+            && get_u32(bytes, 12) == area
+            && get_u64(bytes, 16) <= SEQUENCE_MAX
+            && get_u64(bytes, 24) <= SEQUENCE_MAX
+            && seed.hash(&bytes[..BLOCK], BLOCK - 32)[..] == bytes[BLOCK - 32..BLOCK];
         good.then(|| CheckpointHeader {
-            sequence: get_u64(b, 16),
-            tail: get_u64(b, 24),
-            tail_hash: get_hash(b, 32),
-            boot: get_u128(b, 64),
-            power: get_u128(b, 80),
-            volumes: get_u32(b, 96),
-            chunks: get_u32(b, 100),
-            clean: get_u32(b, 104) != 0,
-            tables: get_hash(b, 112),
-            windows: std::array::from_fn(|n| get_u32(b, 144 + 4 * n)),
-            zeroed: get_u32(b, 160),
-            reach: get_u32(b, 184).checked_sub(1),
-            log: (get_u32(b, 164) != 0).then(|| LogPlace {
-                lap: get_u32(b, 164),
-                tail: get_u64(b, 168),
-                head: get_u64(b, 176),
-                runs: std::array::from_fn(|n| (get_u32(b, 192 + 8 * n), get_u32(b, 196 + 8 * n))),
+            sequence: get_u64(bytes, 16),
+            tail: get_u64(bytes, 24),
+            tail_hash: get_hash(bytes, 32),
+            boot: get_u128(bytes, 64),
+            power: get_u128(bytes, 80),
+            volumes: get_u32(bytes, 96),
+            chunks: get_u32(bytes, 100),
+            clean: get_u32(bytes, 104) != 0,
+            tables: get_hash(bytes, 112),
+            windows: std::array::from_fn(|n| get_u32(bytes, 144 + 4 * n)),
+            zeroed: get_u32(bytes, 160),
+            reach: get_u32(bytes, 184).checked_sub(1),
+            log: (get_u32(bytes, 164) != 0).then(|| LogPlace {
+                lap: get_u32(bytes, 164),
+                tail: get_u64(bytes, 168),
+                head: get_u64(bytes, 176),
+                runs: std::array::from_fn(|n| (get_u32(bytes, 192 + 8 * n), get_u32(bytes, 196 + 8 * n))),
             }),
         })
     }
@@ -399,32 +399,32 @@ impl Default for ChunkEntry {
 
 impl ChunkEntry {
     /// Encodes the entry into 64 bytes.
-    pub fn encode(&self, b: &mut [u8]) {
-        b[..CHUNK_ENTRY].fill(0);
+    pub fn encode(&self, bytes: &mut [u8]) {
+        bytes[..CHUNK_ENTRY].fill(0);
         let state = match self.state {
             ChunkState::Free => return,
             ChunkState::Live => 1u16,
             ChunkState::Dropping => 2,
         };
-        put(b, 0, &state.to_le_bytes());
-        put(b, 4, &self.chunk.key.volume.0.to_le_bytes());
-        put(b, 8, &self.chunk.key.layer.0.to_le_bytes());
-        put(b, 12, &self.chunk.key.chunk.to_le_bytes());
-        put(b, 16, &self.chunk.incarnation.to_le_bytes());
-        put(b, 20, &self.extents.to_le_bytes());
-        put(b, 24, &self.dirty.to_le_bytes());
-        put(b, 32, &self.in_doubt.to_le_bytes());
-        put(b, 40, &self.suspect.to_le_bytes());
-        put(b, 48, &self.given_up.to_le_bytes());
+        put(bytes, 0, &state.to_le_bytes());
+        put(bytes, 4, &self.chunk.key.volume.0.to_le_bytes());
+        put(bytes, 8, &self.chunk.key.layer.0.to_le_bytes());
+        put(bytes, 12, &self.chunk.key.chunk.to_le_bytes());
+        put(bytes, 16, &self.chunk.incarnation.to_le_bytes());
+        put(bytes, 20, &self.extents.to_le_bytes());
+        put(bytes, 24, &self.dirty.to_le_bytes());
+        put(bytes, 32, &self.in_doubt.to_le_bytes());
+        put(bytes, 40, &self.suspect.to_le_bytes());
+        put(bytes, 48, &self.given_up.to_le_bytes());
         let standing = self.standing.map_or(0, |config| config.saturating_add(1));
-        put(b, 56, &standing.to_le_bytes());
-        put(b, 60, &self.guard.to_le_bytes());
+        put(bytes, 56, &standing.to_le_bytes());
+        put(bytes, 60, &self.guard.to_le_bytes());
     }
 
     /// Decodes an entry from 64 bytes. Returns `None` if they are invalid.
-    pub fn decode(b: &[u8]) -> Option<Self> {
-        let state = match get_u16(b, 0) {
-            0 => return (b[..CHUNK_ENTRY] == [0; CHUNK_ENTRY]).then(ChunkEntry::default),
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let state = match get_u16(bytes, 0) {
+            0 => return (bytes[..CHUNK_ENTRY] == [0; CHUNK_ENTRY]).then(ChunkEntry::default),
             1 => ChunkState::Live,
             2 => ChunkState::Dropping,
             _ => return None,
@@ -433,19 +433,19 @@ impl ChunkEntry {
             state,
             chunk: ChunkRef {
                 key: ChunkKey {
-                    volume: VolumeId(get_u32(b, 4)),
-                    layer: LayerId(get_u32(b, 8)),
-                    chunk: get_u32(b, 12),
+                    volume: VolumeId(get_u32(bytes, 4)),
+                    layer: LayerId(get_u32(bytes, 8)),
+                    chunk: get_u32(bytes, 12),
                 },
-                incarnation: get_u32(b, 16),
+                incarnation: get_u32(bytes, 16),
             },
-            extents: get_u32(b, 20),
-            dirty: get_u64(b, 24),
-            in_doubt: get_u64(b, 32),
-            suspect: get_u64(b, 40),
-            given_up: get_u64(b, 48),
-            standing: get_u32(b, 56).checked_sub(1),
-            guard: get_u32(b, 60),
+            extents: get_u32(bytes, 20),
+            dirty: get_u64(bytes, 24),
+            in_doubt: get_u64(bytes, 32),
+            suspect: get_u64(bytes, 40),
+            given_up: get_u64(bytes, 48),
+            standing: get_u32(bytes, 56).checked_sub(1),
+            guard: get_u32(bytes, 60),
         })
     }
 }
@@ -473,19 +473,19 @@ impl VolumeEntry {
     };
 
     /// Encodes the entry into 16 bytes.
-    pub fn encode(&self, b: &mut [u8]) {
-        b[..VOLUME_ENTRY].fill(0);
+    pub fn encode(&self, bytes: &mut [u8]) {
+        bytes[..VOLUME_ENTRY].fill(0);
         if self.used {
-            put(b, 0, &(self.stamp.digest | 1).to_le_bytes());
-            put(b, 4, &self.volume.0.to_le_bytes());
-            put(b, 8, &self.sealed.to_le_bytes());
-            put(b, 12, &self.stamp.config.to_le_bytes());
+            put(bytes, 0, &(self.stamp.digest | 1).to_le_bytes());
+            put(bytes, 4, &self.volume.0.to_le_bytes());
+            put(bytes, 8, &self.sealed.to_le_bytes());
+            put(bytes, 12, &self.stamp.config.to_le_bytes());
         }
     }
 
     /// Decodes an entry from 16 bytes. Returns `None` if they are invalid.
-    pub fn decode(b: &[u8]) -> Option<Self> {
-        let stamp = match (get_u32(b, 0), get_u32(b, 12)) {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let stamp = match (get_u32(bytes, 0), get_u32(bytes, 12)) {
             (0, _) => return Some(VolumeEntry::FREE),
             (1, 0) => Stamp::default(),
             (digest, config @ 1..) if digest & 1 == 1 => Stamp { config, digest },
@@ -493,8 +493,8 @@ impl VolumeEntry {
         };
         Some(VolumeEntry {
             used: true,
-            volume: VolumeId(get_u32(b, 4)),
-            sealed: get_u32(b, 8),
+            volume: VolumeId(get_u32(bytes, 4)),
+            sealed: get_u32(bytes, 8),
             stamp,
         })
     }
@@ -554,36 +554,36 @@ pub fn masks_agree(valid: BlockMask, zero: BlockMask, lost: BlockMask) -> bool {
 impl Record {
     /// Encodes the record of `slot` into 128 bytes.
     #[inline(always)]
-    pub fn encode(&self, seed: &Seed, slot: u32, b: &mut [u8]) {
-        let b: &mut [u8; RECORD] = (&mut b[..RECORD])
+    pub fn encode(&self, seed: &Seed, slot: u32, bytes: &mut [u8]) {
+        let bytes: &mut [u8; RECORD] = (&mut bytes[..RECORD])
             .try_into()
             .expect("the slice should have a record's length");
-        *b = [0; RECORD];
+        *bytes = [0; RECORD];
         match self {
             Record::Free => return,
-            Record::Quarantined => put(b, 0, &2u16.to_le_bytes()),
+            Record::Quarantined => put(bytes, 0, &2u16.to_le_bytes()),
             Record::Extent(r) => {
-                put(b, 0, &1u16.to_le_bytes());
-                put(b, 2, &r.image.valid.to_le_bytes());
-                put(b, 4, &r.image.zero.to_le_bytes());
-                put(b, 6, &r.image.lost.to_le_bytes());
-                put(b, 8, &r.image.version.0.to_le_bytes());
-                put(b, 16, &r.chunk.key.volume.0.to_le_bytes());
-                put(b, 20, &r.chunk.key.layer.0.to_le_bytes());
-                put(b, 24, &r.chunk.key.chunk.to_le_bytes());
-                put(b, 28, &r.chunk.incarnation.to_le_bytes());
-                put(b, 32, &r.extent.to_le_bytes());
-                put(b, 34, &r.first.to_le_bytes());
-                put(b, 38, &r.image.crc_u.to_le_bytes());
-                put(b, 40, &r.epoch.0.to_le_bytes());
-                put(b, 48, &r.above.0.to_le_bytes());
+                put(bytes, 0, &1u16.to_le_bytes());
+                put(bytes, 2, &r.image.valid.to_le_bytes());
+                put(bytes, 4, &r.image.zero.to_le_bytes());
+                put(bytes, 6, &r.image.lost.to_le_bytes());
+                put(bytes, 8, &r.image.version.0.to_le_bytes());
+                put(bytes, 16, &r.chunk.key.volume.0.to_le_bytes());
+                put(bytes, 20, &r.chunk.key.layer.0.to_le_bytes());
+                put(bytes, 24, &r.chunk.key.chunk.to_le_bytes());
+                put(bytes, 28, &r.chunk.incarnation.to_le_bytes());
+                put(bytes, 32, &r.extent.to_le_bytes());
+                put(bytes, 34, &r.first.to_le_bytes());
+                put(bytes, 38, &r.image.crc_u.to_le_bytes());
+                put(bytes, 40, &r.epoch.0.to_le_bytes());
+                put(bytes, 48, &r.above.0.to_le_bytes());
                 for (i, crc) in r.image.crcs.iter().enumerate() {
-                    put(b, 60 + 4 * i, &crc.to_le_bytes());
+                    put(bytes, 60 + 4 * i, &crc.to_le_bytes());
                 }
             }
         }
-        let crc = seed.record_crc(slot, b);
-        put(b, 124, &crc.to_le_bytes());
+        let crc = seed.record_crc(slot, bytes);
+        put(bytes, 124, &crc.to_le_bytes());
     }
 
     /// Decodes the record of `slot` from 128 bytes.
@@ -591,58 +591,58 @@ impl Record {
     /// # Errors
     /// The checksum or a field is wrong: the record is corrupt, or belongs to another location.
     #[inline]
-    pub fn decode(seed: &Seed, slot: u32, b: &[u8]) -> Result<Self, RecordDamaged> {
-        let b: &[u8; RECORD] = b[..RECORD]
+    pub fn decode(seed: &Seed, slot: u32, bytes: &[u8]) -> Result<Self, RecordDamaged> {
+        let bytes: &[u8; RECORD] = bytes[..RECORD]
             .try_into()
             .expect("the slice should have a record's length");
         // A comparison of arrays is vectorised, and a loop that ends early is not. Opening a disk checks every record.
-        if *b == [0; RECORD] {
+        if *bytes == [0; RECORD] {
             return Ok(Record::Free);
         }
-        if seed.record_crc(slot, b) != get_u32(b, 124) {
+        if seed.record_crc(slot, bytes) != get_u32(bytes, 124) {
             return Err(RecordDamaged);
         }
-        Self::decode_trusted(b).ok_or(RecordDamaged)
+        Self::decode_trusted(bytes).ok_or(RecordDamaged)
     }
 
     /// Decodes without verifying the checksum. Use this for pages that were verified when they were loaded.
     #[inline(always)]
-    pub fn decode_trusted(b: &[u8; RECORD]) -> Option<Self> {
-        match get_u16(b, 0) {
+    pub fn decode_trusted(bytes: &[u8; RECORD]) -> Option<Self> {
+        match get_u16(bytes, 0) {
             0 => return Some(Record::Free),
             1 => {}
             2 => return Some(Record::Quarantined),
             _ => return None,
         }
-        let (valid, zero, lost) = (get_u16(b, 2), get_u16(b, 4), get_u16(b, 6));
-        let extent = get_u16(b, 32);
+        let (valid, zero, lost) = (get_u16(bytes, 2), get_u16(bytes, 4), get_u16(bytes, 6));
+        let extent = get_u16(bytes, 32);
         if !masks_agree(valid, zero, lost) || usize::from(extent) >= EXTENTS_PER_CHUNK {
             return None;
         }
         let mut crcs: Crcs = [0; BLOCKS_PER_EXTENT];
         for (i, crc) in crcs.iter_mut().enumerate() {
-            *crc = get_u32(b, 60 + 4 * i);
+            *crc = get_u32(bytes, 60 + 4 * i);
         }
         Some(Record::Extent(ExtentRecord {
             chunk: ChunkRef {
                 key: ChunkKey {
-                    volume: VolumeId(get_u32(b, 16)),
-                    layer: LayerId(get_u32(b, 20)),
-                    chunk: get_u32(b, 24),
+                    volume: VolumeId(get_u32(bytes, 16)),
+                    layer: LayerId(get_u32(bytes, 20)),
+                    chunk: get_u32(bytes, 24),
                 },
-                incarnation: get_u32(b, 28),
+                incarnation: get_u32(bytes, 28),
             },
             extent,
-            epoch: Version(get_u64(b, 40)),
-            above: Version(get_u64(b, 48)),
-            first: get_u16(b, 34),
+            epoch: Version(get_u64(bytes, 40)),
+            above: Version(get_u64(bytes, 48)),
+            first: get_u16(bytes, 34),
             image: ExtentImage {
-                version: Version(get_u64(b, 8)),
+                version: Version(get_u64(bytes, 8)),
                 valid,
                 zero,
                 lost,
                 crcs,
-                crc_u: get_u16(b, 38),
+                crc_u: get_u16(bytes, 38),
             },
         }))
     }

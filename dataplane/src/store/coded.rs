@@ -11,8 +11,8 @@ use crate::planted::{self, Bug};
 use crate::replica::{ChunkRef, Reply, Request, Status};
 
 impl Store {
-    pub(super) fn answer_map(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let chunk = &self.tables.chunks[self.ops[i].place as usize];
+    pub(super) fn answer_map(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let chunk = &self.tables.chunks[self.ops[id].place as usize];
         let in_doubt = chunk.entry.in_doubt;
         let mut records = chunk.uppers.regions() | in_doubt | chunk.entry.given_up;
         for (region, slots) in chunk
@@ -25,7 +25,7 @@ impl Store {
         }
         let extents = chunk.entry.extents;
         self.end(
-            i,
+            id,
             Reply::Map {
                 records,
                 in_doubt,
@@ -35,16 +35,16 @@ impl Store {
         );
     }
 
-    pub(super) fn answer_room(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    pub(super) fn answer_room(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let (free, slots, volume) = (
             self.windows.free() as u32,
             self.slots() as u32,
-            self.ops[i].header.volume,
+            self.ops[id].header.volume,
         );
-        if self.ops[i].request == Some(Request::Space) {
+        if self.ops[id].request == Some(Request::Space) {
             let is_full = self.thin.as_ref().is_some_and(super::Thin::is_full);
             let (free, records) = (if is_full { 0 } else { free }, [0; 3]);
-            return self.end(i, Reply::Room { free, slots, records }, out);
+            return self.end(id, Reply::Room { free, slots, records }, out);
         }
         let records = *self.records.entry(volume).or_insert_with(|| {
             let entries = self
@@ -56,7 +56,7 @@ impl Store {
             entries.for_each(|entry| records[role(entry.chunk.key) as usize] += entry.extents);
             records
         });
-        self.end(i, Reply::Room { free, slots, records }, out);
+        self.end(id, Reply::Room { free, slots, records }, out);
     }
 
     /// Counts a record that a chunk has gained or lost, if the owner of its volume has asked for their numbers.
@@ -71,38 +71,38 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_guard(&mut self, i: OpId, chunk: &ChunkRef, config: u32, out: &mut Vec<Effect>) {
-        let place = self.ops[i].place;
+    pub(super) fn begin_guard(&mut self, id: OpId, chunk: &ChunkRef, config: u32, out: &mut Vec<Effect>) {
+        let place = self.ops[id].place;
         if !self.alive(place, chunk) {
-            return self.refuse(i, Status::NoChunk, out);
+            return self.refuse(id, Status::NoChunk, out);
         }
         if self.tables.chunks[place as usize].entry.guard >= config {
             if self.journal.durable() < self.guard_need {
-                return self.wait_flush(i, self.journal.end(), Step::LastFlush);
+                return self.wait_flush(id, self.journal.end(), Step::LastFlush);
             }
-            return self.end(i, Reply::Done, out);
+            return self.end(id, Reply::Done, out);
         }
-        if !self.has_format(i, FORMAT_STRIPES, out) {
+        if !self.has_format(id, FORMAT_STRIPES, out) {
             return;
         }
         if !self.make_room(ENTRY_MAX, out) {
-            return self.ops.await_journal(i);
+            return self.ops.await_journal(id);
         }
         self.tables.chunks[place as usize].entry.guard = config;
         self.guard_need = self.journal_chunk(place);
-        self.wait_flush(i, self.guard_need, Step::LastFlush);
+        self.wait_flush(id, self.guard_need, Step::LastFlush);
     }
 
     /// Makes blocks of a guarded replica durably absent, before their data is zeroed. Otherwise a crash could leave a valid record
     /// over zeros, and the owner would adopt them in place of the stripe's data. Returns false if the operation was parked.
     pub(super) fn uncover(
         &mut self,
-        i: OpId,
+        id: OpId,
         (slot, frame): (u32, u32),
         mut record: ExtentRecord,
         blocks: BlockMask,
     ) -> bool {
-        let is_guarded = self.tables.chunks[self.ops[i].place as usize].entry.guard != 0;
+        let is_guarded = self.tables.chunks[self.ops[id].place as usize].entry.guard != 0;
         if !is_guarded
             || record.epoch == Version::ZERO
             || record.image.valid & blocks == 0
@@ -122,8 +122,8 @@ impl Store {
         for b in (0..BLOCKS_PER_EXTENT).filter(|b| blocks >> b & 1 != 0) {
             image.set_sum(b, Default::default());
         }
-        let need = self.change_record(i, frame, slot, Record::Extent(record));
-        self.wait_flush(i, need, Step::Begin);
+        let need = self.change_record(id, frame, slot, Record::Extent(record));
+        self.wait_flush(id, need, Step::Begin);
         false
     }
 }

@@ -21,30 +21,30 @@ impl Store {
             self.fail(Failure::Gone, out);
         }
         if kind == Kind::Data as u8 || kind == Kind::Verify as u8 || kind == Kind::Early as u8 {
-            let i = OpId(index);
-            self.ops[i].ios -= 1;
+            let id = OpId(index);
+            self.ops[id].ios -= 1;
             if kind == Kind::Data as u8 && extent == ZEROS {
                 // A carried change holds its extent until a flush has covered its zeros.
-                if self.ops[i].copy == NIL {
-                    self.tables.chunks[self.ops[i].place as usize].zeroed_in = self.flusher.sent;
+                if self.ops[id].copy == NIL {
+                    self.tables.chunks[self.ops[id].place as usize].zeroed_in = self.flusher.sent;
                 }
-                self.zeroed(i, count);
+                self.zeroed(id, count);
             }
             if self.failed.is_some() {
-                if self.ops[i].ios == 0 {
-                    self.end(i, Reply::Refused(Status::DiskFailed), out);
+                if self.ops[id].ios == 0 {
+                    self.end(id, Reply::Refused(Status::DiskFailed), out);
                     self.ops.forget_waiting();
                 }
             } else if kind == Kind::Verify as u8 {
-                self.verify_completed(i, extent, first, count, completion, out);
+                self.verify_completed(id, extent, first, count, completion, out);
             } else if kind == Kind::Early as u8 {
-                self.early_completed(i, first, count, completion);
-            } else if let Some(Request::Read { .. }) = self.ops[i].request {
-                self.read_completed(i, first, count, completion, out);
+                self.early_completed(id, first, count, completion);
+            } else if let Some(Request::Read { .. }) = self.ops[id].request {
+                self.read_completed(id, first, count, completion, out);
             } else if !ok {
                 self.fail(Failure::Data, out);
             } else {
-                self.changed(i, out);
+                self.changed(id, out);
             }
         } else if kind == Kind::Journal as u8 {
             self.journal_completed(token & ((1 << 56) - 1), ok, out);
@@ -84,8 +84,8 @@ impl Store {
     /// Handles the completion of one part of a change. The change is answered when all its data and its journal block
     /// are written.
     #[inline(always)]
-    fn changed(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let op = &self.ops[i];
+    fn changed(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let op = &self.ops[id];
         if op.ios > 0 || op.journaling {
             return;
         }
@@ -96,16 +96,16 @@ impl Store {
                     && matches!(op.request, Some(Request::Write { crc: Crc::U, .. }));
                 let reply = if is_durable { Reply::Durable } else { Reply::Done };
                 if op.copy != NIL {
-                    return self.answer_carried(i, reply, out);
+                    return self.answer_carried(id, reply, out);
                 }
                 if op.marks != 0 {
-                    self.first_written(i);
+                    self.first_written(id);
                 }
-                self.end(i, reply, out);
+                self.end(id, reply, out);
             }
             Step::Carried => self.arrived_home(out),
-            Step::Zeroing if matches!(op.request, Some(Request::Settle { .. })) => self.holes_zeroed(i),
-            Step::Zeroing => self.wait_flush(i, 0, Step::ZeroFlush),
+            Step::Zeroing if matches!(op.request, Some(Request::Settle { .. })) => self.holes_zeroed(id),
+            Step::Zeroing => self.wait_flush(id, 0, Step::ZeroFlush),
             step => unreachable!("no data I/O is in flight in {step:?}"),
         }
     }
@@ -120,9 +120,9 @@ impl Store {
         let mut done = List::EMPTY;
         self.journal
             .written(number, |waiters| self.ops.append(&mut done, waiters));
-        while let Some(i) = self.ops.pop(&mut done) {
-            self.ops[i].journaling = false;
-            self.changed(i, out);
+        while let Some(id) = self.ops.pop(&mut done) {
+            self.ops[id].journaling = false;
+            self.changed(id, out);
         }
         if self.flusher.is_write_through {
             self.journal.flushed(self.journal.complete());

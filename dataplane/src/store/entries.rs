@@ -86,9 +86,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Encodes the entry at the start of `b`.
+    /// Encodes the entry at the start of `bytes`.
     #[inline(always)]
-    pub fn encode(&self, b: &mut [u8]) {
+    pub fn encode(&self, bytes: &mut [u8]) {
         let (kind, index, chunk, extents) = match *self {
             Entry::Record {
                 slot, chunk, extents, ..
@@ -98,11 +98,11 @@ impl Entry<'_> {
             Entry::Window { index, window } => (4, index, window, 0),
             Entry::Carried { slot, block, crc } => (5, slot, block.into(), crc),
         };
-        put(b, 0, &kind.to_le_bytes());
-        put(b, 4, &index.to_le_bytes());
-        put(b, 8, &chunk.to_le_bytes());
-        put(b, 12, &extents.to_le_bytes());
-        let body = &mut b[ENTRY_HEADER..];
+        put(bytes, 0, &kind.to_le_bytes());
+        put(bytes, 4, &index.to_le_bytes());
+        put(bytes, 8, &chunk.to_le_bytes());
+        put(bytes, 12, &extents.to_le_bytes());
+        let body = &mut bytes[ENTRY_HEADER..];
         match self {
             Entry::Record { bytes, .. } => body[..RECORD].copy_from_slice(&bytes[..]),
             Entry::Chunk { entry, .. } => entry.encode(body),
@@ -132,59 +132,59 @@ pub struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// Finishes a block whose entries start at [`JOURNAL_HEADER`] in `b`: writes the header and zeroes the unused rest.
+    /// Finishes a block whose entries start at [`JOURNAL_HEADER`] in `bytes`: writes the header and zeroes the unused rest.
     /// Returns the block's hash.
-    pub fn seal(&self, seed: &Seed, b: &mut [u8]) -> [u8; 32] {
-        b[..JOURNAL_HEADER].fill(0);
-        put(b, 0, &JOURNAL_MAGIC.to_le_bytes());
-        put(b, 8, &FORMAT_VERSION.to_le_bytes());
-        put(b, 12, &self.used.to_le_bytes());
-        put(b, 16, &self.count.to_le_bytes());
-        put(b, 24, &self.sequence.to_le_bytes());
-        put(b, 32, &self.flushed.to_le_bytes());
-        put(b, 40, &self.boot.to_le_bytes());
-        put(b, 56, &self.previous);
-        put(b, 88, &self.home.to_le_bytes());
-        b[self.used as usize..BLOCK].fill(0);
-        let hash = seed.hash_whole(&b[..self.used as usize]);
-        put(b, 96, &hash);
+    pub fn seal(&self, seed: &Seed, bytes: &mut [u8]) -> [u8; 32] {
+        bytes[..JOURNAL_HEADER].fill(0);
+        put(bytes, 0, &JOURNAL_MAGIC.to_le_bytes());
+        put(bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        put(bytes, 12, &self.used.to_le_bytes());
+        put(bytes, 16, &self.count.to_le_bytes());
+        put(bytes, 24, &self.sequence.to_le_bytes());
+        put(bytes, 32, &self.flushed.to_le_bytes());
+        put(bytes, 40, &self.boot.to_le_bytes());
+        put(bytes, 56, &self.previous);
+        put(bytes, 88, &self.home.to_le_bytes());
+        bytes[self.used as usize..BLOCK].fill(0);
+        let hash = seed.hash_whole(&bytes[..self.used as usize]);
+        put(bytes, 96, &hash);
         hash
     }
 
     /// Reads and checks a block; also returns its hash.
-    pub fn open(seed: &Seed, b: &[u8]) -> Option<(Self, [u8; 32])> {
-        let used = get_u32(b, 12);
-        let good = get_u64(b, 0) == JOURNAL_MAGIC
-            && get_u32(b, 8) == FORMAT_VERSION
+    pub fn open(seed: &Seed, bytes: &[u8]) -> Option<(Self, [u8; 32])> {
+        let used = get_u32(bytes, 12);
+        let good = get_u64(bytes, 0) == JOURNAL_MAGIC
+            && get_u32(bytes, 8) == FORMAT_VERSION
             && (JOURNAL_HEADER..=BLOCK).contains(&(used as usize))
-            && get_u64(b, 24) <= SEQUENCE_MAX;
+            && get_u64(bytes, 24) <= SEQUENCE_MAX;
         if !good {
             return None;
         }
-        let hash = get_hash(b, 96);
-        if seed.hash(&b[..used as usize], 96) != hash {
+        let hash = get_hash(bytes, 96);
+        if seed.hash(&bytes[..used as usize], 96) != hash {
             return None;
         }
         let header = BlockHeader {
             used,
-            count: get_u32(b, 16),
-            sequence: get_u64(b, 24),
-            flushed: get_u64(b, 32),
-            boot: get_u128(b, 40),
-            previous: get_hash(b, 56),
-            home: get_u64(b, 88),
+            count: get_u32(bytes, 16),
+            sequence: get_u64(bytes, 24),
+            flushed: get_u64(bytes, 32),
+            boot: get_u128(bytes, 40),
+            previous: get_hash(bytes, 56),
+            home: get_u64(bytes, 88),
         };
         Some((header, hash))
     }
 
     /// The sequence in a block that is not verified.
-    pub(super) fn claimed_sequence(b: &[u8]) -> u64 {
-        get_u64(b, 24)
+    pub(super) fn claimed_sequence(bytes: &[u8]) -> u64 {
+        get_u64(bytes, 24)
     }
 
     /// Calls `visit` for each entry of a verified block. Returns false if the entries are malformed.
-    pub fn entries<'a>(&self, b: &'a [u8], mut visit: impl FnMut(Entry<'a>)) -> bool {
-        let mut rest = &b[JOURNAL_HEADER..self.used as usize];
+    pub fn entries<'a>(&self, bytes: &'a [u8], mut visit: impl FnMut(Entry<'a>)) -> bool {
+        let mut rest = &bytes[JOURNAL_HEADER..self.used as usize];
         for _ in 0..self.count {
             if rest.len() < ENTRY_HEADER {
                 return false;

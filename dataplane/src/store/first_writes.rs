@@ -80,11 +80,11 @@ impl FirstWrites {
 
 impl Store {
     /// Notes that the data of a write that has set marks is written.
-    pub(super) fn first_written(&mut self, i: OpId) {
+    pub(super) fn first_written(&mut self, id: OpId) {
         // Whole extents mostly come from a stream, which does not return to them.
-        let is_streamed = self.ops[i].mask == BlockMask::MAX && self.is_upgraded();
-        self.first_writes.is_urgent |= !self.ops[i].may_carry && !is_streamed;
-        let (op, waiting) = (&self.ops[i], &mut self.first_writes.waiting);
+        let is_streamed = self.ops[id].mask == BlockMask::MAX && self.is_upgraded();
+        self.first_writes.is_urgent |= !self.ops[id].may_carry && !is_streamed;
+        let (op, waiting) = (&self.ops[id], &mut self.first_writes.waiting);
         if waiting.len() < WAITING_MAX {
             waiting.push_back(Written {
                 place: op.place,
@@ -159,7 +159,7 @@ impl Store {
     /// first write may be torn. The caller has made room in the journal.
     pub(super) fn may_rewrite(
         &mut self,
-        i: OpId,
+        id: OpId,
         (slot, frame): (u32, u32),
         record: &ExtentRecord,
         blocks: BlockMask,
@@ -170,19 +170,19 @@ impl Store {
             return true;
         }
         if record.first & blocks != 0 {
-            let flushed = std::mem::take(&mut self.ops[i].rest);
+            let flushed = std::mem::take(&mut self.ops[id].rest);
             if flushed == 0 {
-                self.ops[i].rest = record.first & !bad & !self.ops.being_written(i);
-                self.wait_flush(i, 0, Step::Begin);
+                self.ops[id].rest = record.first & !bad & !self.ops.being_written(id);
+                self.wait_flush(id, 0, Step::Begin);
                 return false;
             }
-            self.unmark(self.ops[i].place, (slot, frame), record, flushed);
+            self.unmark(self.ops[id].place, (slot, frame), record, flushed);
         }
         let (cleared, need) = self.first_writes.cleared[slot as usize % CLEARED];
         if cleared & blocks == 0 || need <= self.journal.durable() {
             return true;
         }
-        self.wait_flush(i, need, Step::Begin);
+        self.wait_flush(id, need, Step::Begin);
         false
     }
 }

@@ -135,44 +135,44 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_flush(&mut self, i: OpId) {
+    pub(super) fn begin_flush(&mut self, id: OpId) {
         self.counters.flushes += 1;
-        self.wait_flush(i, 0, Step::LastFlush);
+        self.wait_flush(id, 0, Step::LastFlush);
     }
 
     /// Parks an operation until the journal before `need`, and all writes completed by then, are durable. The operation
     /// resumes at `step`.
-    pub(super) fn wait_flush(&mut self, i: OpId, need: u64, step: Step) {
-        self.ops[i].step = step;
-        self.ops[i].need = need;
+    pub(super) fn wait_flush(&mut self, id: OpId, need: u64, step: Step) {
+        self.ops[id].step = step;
+        self.ops[id].need = need;
         if need <= self.journal.complete() {
-            self.await_next_flush(i);
+            self.await_next_flush(id);
         } else {
-            self.ops.push(&mut self.flusher.pending, i);
+            self.ops.push(&mut self.flusher.pending, id);
         }
     }
 
-    fn await_next_flush(&mut self, i: OpId) {
-        match self.ops[i].request.is_none() && self.is_upgraded() {
+    fn await_next_flush(&mut self, id: OpId) {
+        match self.ops[id].request.is_none() && self.is_upgraded() {
             true => self.flusher.frees += 1,
             false => self.flusher.is_awaited = true,
         }
-        self.ops.push(&mut self.flusher.ready, i);
+        self.ops.push(&mut self.flusher.ready, id);
     }
 
     /// Queues the operations whose journal blocks are now written for the next flush.
     pub(super) fn ready_flush(&mut self) {
-        while let Some(i) = self.ops.pop(&mut self.flusher.pending) {
-            if self.ops[i].need > self.journal.complete() {
+        while let Some(id) = self.ops.pop(&mut self.flusher.pending) {
+            if self.ops[id].need > self.journal.complete() {
                 // Put the operation back at the front of the list.
                 let mut rest = self.flusher.pending;
                 let mut list = List::EMPTY;
-                self.ops.push(&mut list, i);
+                self.ops.push(&mut list, id);
                 self.ops.append(&mut list, &mut rest);
                 self.flusher.pending = list;
                 break;
             }
-            self.await_next_flush(i);
+            self.await_next_flush(id);
         }
     }
 
@@ -230,23 +230,23 @@ impl Store {
         self.journal.flushed(self.flusher.reach);
         let mut covered = self.flusher.covered;
         self.flusher.covered = List::EMPTY;
-        while let Some(i) = self.ops.pop(&mut covered) {
-            match self.ops[i].step {
+        while let Some(id) = self.ops.pop(&mut covered) {
+            match self.ops[id].step {
                 // The operation waited for a window announcement, or for a dirty mark or something later. Then it counts
                 // as a writer, so the chunk cannot have been marked clean meanwhile.
                 Step::Begin => {
-                    if self.ops[i].writing {
-                        let region = usize::from(self.ops[i].extent) / crate::ids::EXTENTS_PER_REGION;
-                        self.tables.chunks[self.ops[i].place as usize].marked |= 1 << region;
+                    if self.ops[id].writing {
+                        let region = usize::from(self.ops[id].extent) / crate::ids::EXTENTS_PER_REGION;
+                        self.tables.chunks[self.ops[id].place as usize].marked |= 1 << region;
                     }
-                    self.ops.wake(i);
+                    self.ops.wake(id);
                 }
                 Step::ZeroFlush => {
-                    self.ops[i].step = Step::FreeJournal;
-                    self.ops.wake(i);
+                    self.ops[id].step = Step::FreeJournal;
+                    self.ops.wake(id);
                 }
-                Step::FreeFlush => self.freed(i, out),
-                Step::LastFlush => self.last_flush(i, out),
+                Step::FreeFlush => self.freed(id, out),
+                Step::LastFlush => self.last_flush(id, out),
                 Step::Ordered | Step::Under | Step::Zeroing | Step::FreeJournal | Step::Carried => {
                     unreachable!()
                 }
@@ -267,11 +267,11 @@ impl Store {
         self.clear_marks(out);
     }
 
-    fn last_flush(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        if let Some(crate::replica::Request::Seal) = self.ops[i].request {
-            self.seal_durable(i, out);
+    fn last_flush(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        if let Some(crate::replica::Request::Seal) = self.ops[id].request {
+            self.seal_durable(id, out);
         } else {
-            self.end(i, Reply::Done, out);
+            self.end(id, Reply::Done, out);
         }
     }
 }

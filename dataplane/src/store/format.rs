@@ -54,8 +54,8 @@ pub enum FormatError {
 }
 
 impl From<IoError> for FormatError {
-    fn from(e: IoError) -> Self {
-        FormatError::Io(e)
+    fn from(error: IoError) -> Self {
+        FormatError::Io(error)
     }
 }
 

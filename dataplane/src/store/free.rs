@@ -16,16 +16,16 @@ use crate::replica::{Reply, Request};
 
 impl Store {
     /// Starts or resumes freeing an extent in the background.
-    pub(super) fn advance_free(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        if self.ops[i].step == Step::FreeJournal {
-            return self.journal_freeing(i, out);
+    pub(super) fn advance_free(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        if self.ops[id].step == Step::FreeJournal {
+            return self.journal_freeing(id, out);
         }
-        let (place, extent) = (self.ops[i].place, self.ops[i].extent);
+        let (place, extent) = (self.ops[id].place, self.ops[id].extent);
         let state = self.tables.chunks[place as usize].entry.state;
         let dropped = self.tables.chunks[place as usize].mark_need;
         if state == ChunkState::Dropping && self.journal.durable() < dropped {
             // Until the drop is durable a loss of power could bring the replica back, with zeros in place of its data.
-            return self.wait_flush(i, dropped, Step::Begin);
+            return self.wait_flush(id, dropped, Step::Begin);
         }
         // A dropped chunk loses one record of each extent in each round.
         let chunk = &self.tables.chunks[place as usize];
@@ -36,17 +36,17 @@ impl Store {
             .filter(|_| state == ChunkState::Dropping);
         let epoch = newest.map_or(Version::ZERO, |upper| upper.epoch);
         let slot = chunk.slot_at(extent, epoch);
-        self.ops[i].epoch = epoch;
+        self.ops[id].epoch = epoch;
         let wanted = match state {
             ChunkState::Dropping => slot != ABSENT,
             ChunkState::Live => slot != ABSENT && slot & EMPTY != 0,
             ChunkState::Free => false,
         };
         if !wanted || (state == ChunkState::Live && self.needs_record(place, extent)) {
-            return self.end_freeing(i, out);
+            return self.end_freeing(id, out);
         }
         let slot = slot & !EMPTY;
-        let Some(frame) = self.find_page(i, slot, out) else {
+        let Some(frame) = self.find_page(id, slot, out) else {
             return;
         };
         let stable = self.stable_of(place);
@@ -55,16 +55,16 @@ impl Store {
             return self.fail(Failure::MetadataRead, out);
         };
         if self.windows.is_taken(slot) {
-            self.give_back(i, slot);
-            self.end_freeing(i, out);
+            self.give_back(id, slot);
+            self.end_freeing(id, out);
         } else if state == ChunkState::Live && record.image.version > stable {
-            self.end_freeing(i, out);
+            self.end_freeing(id, out);
         } else {
-            self.ops[i].slot = slot;
+            self.ops[id].slot = slot;
             if self.is_zero_already(place, slot) || planted::on(Bug::ReuseEarly) {
-                return self.journal_freeing(i, out);
+                return self.journal_freeing(id, out);
             }
-            self.begin_zeroing(i, out);
+            self.begin_zeroing(id, out);
         }
     }
 
@@ -91,38 +91,38 @@ impl Store {
     }
 
     /// Zeroes the whole slot of an operation.
-    pub(super) fn begin_zeroing(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let slot = self.ops[i].slot;
-        self.ops[i].step = Step::Zeroing;
-        self.zero_data(i, slot, 0, 16, out);
+    pub(super) fn begin_zeroing(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let slot = self.ops[id].slot;
+        self.ops[id].step = Step::Zeroing;
+        self.zero_data(id, slot, 0, 16, out);
     }
 
     /// Removes the record, once the slot's zeros are durable.
-    pub(super) fn journal_freeing(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        self.ops[i].step = Step::FreeJournal;
-        let slot = self.ops[i].slot;
-        let Some(frame) = self.find_page(i, slot, out) else {
+    pub(super) fn journal_freeing(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        self.ops[id].step = Step::FreeJournal;
+        let slot = self.ops[id].slot;
+        let Some(frame) = self.find_page(id, slot, out) else {
             return;
         };
         if !self.make_room(ENTRY_MAX, out) {
-            self.ops.await_journal(i);
+            self.ops.await_journal(id);
             return;
         }
-        let (place, extent) = (self.ops[i].place, self.ops[i].extent);
+        let (place, extent) = (self.ops[id].place, self.ops[id].extent);
         let live = self.tables.chunks[place as usize].entry.state == ChunkState::Live;
-        if self.ops[i].request.is_none() && live && self.needs_record(place, extent) {
+        if self.ops[id].request.is_none() && live && self.needs_record(place, extent) {
             // The extent now needs its record, so keep it. The data is zero, which matches the record.
-            return self.end_freeing(i, out);
+            return self.end_freeing(id, out);
         }
         if self.record(frame, slot) == Record::Free {
             // The record was there when the zeroing began: the device returned an older page.
             return self.fail(Failure::MetadataRead, out);
         }
-        let need = self.change_record(i, frame, slot, Record::Free);
+        let need = self.change_record(id, frame, slot, Record::Free);
         if planted::on(Bug::ReuseEarly) {
-            return self.freed(i, out);
+            return self.freed(id, out);
         }
-        self.wait_flush(i, need, Step::FreeFlush);
+        self.wait_flush(id, need, Step::FreeFlush);
     }
 
     /// Releases a slot for reuse, once its zeros and its free are durable.
@@ -133,21 +133,21 @@ impl Store {
     }
 
     /// Ends an operation whose free is durable.
-    pub(super) fn freed(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        self.release_slot(self.ops[i].slot);
-        if self.ops[i].reclaim == Reclaim::Running {
-            self.reclaimed(i);
-        } else if self.ops[i].request.is_some() {
-            debug_assert!(matches!(self.ops[i].request, Some(Request::Install { .. })));
-            self.end(i, Reply::Done, out);
+    pub(super) fn freed(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        self.release_slot(self.ops[id].slot);
+        if self.ops[id].reclaim == Reclaim::Running {
+            self.reclaimed(id);
+        } else if self.ops[id].request.is_some() {
+            debug_assert!(matches!(self.ops[id].request, Some(Request::Install { .. })));
+            self.end(id, Reply::Done, out);
         } else {
-            self.tables.chunks[self.ops[i].place as usize].freed = true;
-            self.end_freeing(i, out);
+            self.tables.chunks[self.ops[id].place as usize].freed = true;
+            self.end_freeing(id, out);
         }
     }
 
-    fn end_freeing(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let place = self.ops[i].place;
+    fn end_freeing(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let place = self.ops[id].place;
         let chunk = &mut self.tables.chunks[place as usize];
         chunk.freeing -= 1;
         if chunk.freeing == 0 && chunk.freed && chunk.entry.state == ChunkState::Live {
@@ -155,6 +155,6 @@ impl Store {
             self.background.go_on_with(place);
         }
         self.background.wake();
-        self.end(i, Reply::Done, out);
+        self.end(id, Reply::Done, out);
     }
 }

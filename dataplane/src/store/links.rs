@@ -17,17 +17,17 @@ use crate::replica::ChunkRef;
 impl Store {
     /// Links the record beneath the operation's to `above`, once for each operation. Returns false if the operation was
     /// parked or has ended.
-    pub(super) fn link(&mut self, i: OpId, chunk: &ChunkRef, above: Version, out: &mut Vec<Effect>) -> bool {
-        let (place, extent, epoch) = (self.ops[i].place, self.ops[i].extent, self.ops[i].epoch);
+    pub(super) fn link(&mut self, id: OpId, chunk: &ChunkRef, above: Version, out: &mut Vec<Effect>) -> bool {
+        let (place, extent, epoch) = (self.ops[id].place, self.ops[id].extent, self.ops[id].epoch);
         let state = &self.tables.chunks[place as usize];
         let below = state.uppers.below(extent, epoch);
         let slot = state.slot_at(extent, below);
-        if self.ops[i].cursor != 0 || slot == ABSENT || self.windows.is_taken(slot) {
+        if self.ops[id].cursor != 0 || slot == ABSENT || self.windows.is_taken(slot) {
             return true;
         }
         let is_suspect = self.is_suspect(place, extent);
         let slot = slot & !EMPTY;
-        let Some(frame) = self.find_page(i, slot, out) else {
+        let Some(frame) = self.find_page(id, slot, out) else {
             return false;
         };
         let Some(record) = self.extent_record(frame, slot, chunk, extent, below) else {
@@ -37,12 +37,12 @@ impl Store {
         let names_missing = is_suspect && record.above != Version::ZERO && record.above < epoch;
         if record.above != above && !names_missing {
             if !self.make_room(ENTRY_MAX, out) {
-                self.ops.await_journal(i);
+                self.ops.await_journal(id);
                 return false;
             }
-            self.change_record(i, frame, slot, Record::Extent(ExtentRecord { above, ..record }));
+            self.change_record(id, frame, slot, Record::Extent(ExtentRecord { above, ..record }));
         }
-        self.ops[i].cursor = 1;
+        self.ops[id].cursor = 1;
         true
     }
 }

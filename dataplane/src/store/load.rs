@@ -32,8 +32,8 @@ pub(super) enum LoadError {
 }
 
 impl From<IoError> for LoadError {
-    fn from(e: IoError) -> Self {
-        LoadError::Io(e)
+    fn from(error: IoError) -> Self {
+        LoadError::Io(error)
     }
 }
 

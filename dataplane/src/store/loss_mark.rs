@@ -25,24 +25,24 @@ pub struct LossMark {
 
 impl LossMark {
     /// Encodes the mark as a block.
-    pub fn encode(&self, seed: &Seed, b: &mut [u8]) {
-        b[..BLOCK].fill(0);
-        put(b, 0, &MAGIC.to_le_bytes());
-        put(b, 8, &FORMAT_VERSION.to_le_bytes());
-        put(b, 16, &self.boot.to_le_bytes());
-        put(b, 32, &self.power.to_le_bytes());
-        let hash = seed.hash(&b[..BLOCK], BLOCK - 32);
-        put(b, BLOCK - 32, &hash);
+    pub fn encode(&self, seed: &Seed, bytes: &mut [u8]) {
+        bytes[..BLOCK].fill(0);
+        put(bytes, 0, &MAGIC.to_le_bytes());
+        put(bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        put(bytes, 16, &self.boot.to_le_bytes());
+        put(bytes, 32, &self.power.to_le_bytes());
+        let hash = seed.hash(&bytes[..BLOCK], BLOCK - 32);
+        put(bytes, BLOCK - 32, &hash);
     }
 
     /// Decodes a block. Returns `None` if it is not an intact mark.
-    pub fn decode(seed: &Seed, b: &[u8]) -> Option<Self> {
-        let good = get_u64(b, 0) == MAGIC
-            && get_u32(b, 8) == FORMAT_VERSION
-            && seed.hash(&b[..BLOCK], BLOCK - 32)[..] == b[BLOCK - 32..BLOCK];
+    pub fn decode(seed: &Seed, bytes: &[u8]) -> Option<Self> {
+        let good = get_u64(bytes, 0) == MAGIC
+            && get_u32(bytes, 8) == FORMAT_VERSION
+            && seed.hash(&bytes[..BLOCK], BLOCK - 32)[..] == bytes[BLOCK - 32..BLOCK];
         good.then(|| LossMark {
-            boot: get_u128(b, 16),
-            power: get_u128(b, 32),
+            boot: get_u128(bytes, 16),
+            power: get_u128(bytes, 32),
         })
     }
 }

@@ -16,8 +16,8 @@ const TOGETHER: usize = 8;
 impl Store {
     /// Counts an operation as a writer of its chunk, once.
     #[inline(always)]
-    pub(super) fn count_writer(&mut self, i: OpId, version: Version) {
-        let op = &mut self.ops[i];
+    pub(super) fn count_writer(&mut self, id: OpId, version: Version) {
+        let op = &mut self.ops[id];
         if !std::mem::replace(&mut op.writing, true) {
             let chunk = &mut self.tables.chunks[op.place as usize];
             chunk.writers += 1;
@@ -28,26 +28,26 @@ impl Store {
 
     /// Marks a region dirty. Returns whether that is durable; otherwise the operation is parked.
     #[cold]
-    pub(super) fn mark_region(&mut self, i: OpId, region: usize, out: &mut Vec<Effect>) -> bool {
-        let (place, is_upgraded) = (self.ops[i].place, self.is_upgraded());
+    pub(super) fn mark_region(&mut self, id: OpId, region: usize, out: &mut Vec<Effect>) -> bool {
+        let (place, is_upgraded) = (self.ops[id].place, self.is_upgraded());
         let chunk = &mut self.tables.chunks[place as usize];
         if chunk.entry.dirty >> region & 1 == 0 {
             if !self.make_room(ENTRY_MAX, out) {
-                self.ops.await_journal(i);
+                self.ops.await_journal(id);
                 return false;
             }
-            self.journal_mark(place, 1 << region | self.regions_ahead(i, region));
+            self.journal_mark(place, 1 << region | self.regions_ahead(id, region));
         } else if is_upgraded && chunk.mark_need <= self.journal.durable() {
             chunk.marked = chunk.entry.dirty;
             return true;
         }
-        self.wait_flush(i, self.tables.chunks[place as usize].mark_need, Step::Begin);
+        self.wait_flush(id, self.tables.chunks[place as usize].mark_need, Step::Begin);
         false
     }
 
     /// The regions to mark with that of an operation, if it continues a sequential write.
-    fn regions_ahead(&self, i: OpId, region: usize) -> u64 {
-        let op = &self.ops[i];
+    fn regions_ahead(&self, id: OpId, region: usize) -> u64 {
+        let op = &self.ops[id];
         let epoch = match op.request {
             Some(Request::Write { epoch, .. }) => epoch,
             // Ahead of a rebuild or of a column's stripes, only empty regions are marked.

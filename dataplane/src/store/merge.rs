@@ -27,7 +27,7 @@ impl Store {
         }
     }
 
-    pub(super) fn begin_merge(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    pub(super) fn begin_merge(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Merge {
             chunk,
             extent,
@@ -36,17 +36,17 @@ impl Store {
             image,
             write,
             data,
-        }) = self.ops[i].request
+        }) = self.ops[id].request
         else {
             unreachable!()
         };
-        if self.cache.unpin(i) {
+        if self.cache.unpin(id) {
             self.ops.journal_moved();
             self.ops.frame_freed();
         }
-        let place = self.ops[i].place;
+        let place = self.ops[id].place;
         if !self.alive(place, &chunk) {
-            return self.refuse(i, Status::NoChunk, out);
+            return self.refuse(id, Status::NoChunk, out);
         }
         let state = &self.tables.chunks[place as usize];
         let ([from, to], above) = (
@@ -55,22 +55,22 @@ impl Store {
         );
         if to == ABSENT {
             // A link has sent the request again.
-            return self.end(i, Reply::Done, out);
+            return self.end(id, Reply::Done, out);
         }
         let is_alone = from == ABSENT;
         let skips_record = is_alone && above != Version::ZERO && above < epoch;
         let (from, next) = if is_alone { (to, epoch) } else { (from, above) };
         if skips_record || to & EMPTY != 0 || self.needs_record(place, extent) {
-            return self.refuse(i, Status::Invalid, out);
+            return self.refuse(id, Status::Invalid, out);
         }
-        self.ops[i].epoch = older;
-        if !self.has_format(i, FORMAT_MERGES, out) || write != 0 && !self.has_space(i, to, out) {
+        self.ops[id].epoch = older;
+        if !self.has_format(id, FORMAT_MERGES, out) || write != 0 && !self.has_space(id, to, out) {
             return;
         }
-        if older != Version::ZERO && !self.link(i, &chunk, next, out) {
+        if older != Version::ZERO && !self.link(id, &chunk, next, out) {
             return;
         }
-        let Some(frames) = self.find_both_pages(i, [from, to], out) else {
+        let Some(frames) = self.find_both_pages(id, [from, to], out) else {
             return;
         };
         let (Some(new), Some(old)) = (
@@ -86,7 +86,7 @@ impl Store {
             return self.fail(Failure::MetadataRead, out);
         };
         let count = write.count_ones() as usize;
-        let Some(at) = self.room_to_carry(i, count, out) else {
+        let Some(at) = self.room_to_carry(id, count, out) else {
             return;
         };
         let (page, kept) = (self.carry.page(at), image.valid & !write);
@@ -100,16 +100,16 @@ impl Store {
             fits &= !looks_like_header(copy);
         }
         if !fits {
-            return self.refuse(i, Status::Invalid, out);
+            return self.refuse(id, Status::Invalid, out);
         }
-        self.count_writer(i, image.version);
+        self.count_writer(id, image.version);
         self.journal_mark(place, 1 << (usize::from(extent) / EXTENTS_PER_REGION));
         // Both take the older record out of the index, and the next change moves the newer one.
         let mut need = 0;
         if is_alone {
             self.tables.chunks[place as usize].set_slot_at(extent, older, ABSENT, 0);
         } else {
-            need = self.change_record(i, frames[0], from, Record::Free);
+            need = self.change_record(id, frames[0], from, Record::Free);
         }
         let mut wipe = Wipe {
             blocks: 0,
@@ -118,7 +118,7 @@ impl Store {
         if epoch != older {
             self.first_writes.forget(to);
             need = self.change_record(
-                i,
+                id,
                 frames[1],
                 to,
                 Record::Extent(ExtentRecord {
@@ -131,7 +131,7 @@ impl Store {
             wipe.blocks = (old.image.valid | old.image.lost) & !image.valid;
             // Zeros of the whole slot deallocate it.
             if wipe.blocks == BlockMask::MAX {
-                self.ops[i].epoch = epoch;
+                self.ops[id].epoch = epoch;
             }
         }
         for (b, page) in blocks(write).zip(page..) {
@@ -140,21 +140,21 @@ impl Store {
                 .append(&mut self.arena, &Entry::Carried { slot: to, block, crc });
         }
         self.counters.installs += 1;
-        self.ops[i].wipe = wipe;
-        self.enqueue(i, to, need, (at, count));
+        self.ops[id].wipe = wipe;
+        self.enqueue(id, to, need, (at, count));
     }
 
     /// The frames of the records of two slots. Returns `None` and parks the operation unless both are loaded. One merge at a time pins
     /// its pages, or loading the second could evict the first for ever.
-    fn find_both_pages(&mut self, i: OpId, slots: [u32; 2], out: &mut Vec<Effect>) -> Option<[u32; 2]> {
+    fn find_both_pages(&mut self, id: OpId, slots: [u32; 2], out: &mut Vec<Effect>) -> Option<[u32; 2]> {
         let pages = slots.map(|slot| slot / RECORDS_PER_PAGE as u32);
-        if pages.iter().any(|&page| self.cache.peek_loaded(page).is_none()) && !self.cache.pin(i, pages) {
-            self.ops.await_journal(i);
+        if pages.iter().any(|&page| self.cache.peek_loaded(page).is_none()) && !self.cache.pin(id, pages) {
+            self.ops.await_journal(id);
             return None;
         }
         Some([
-            self.find_page(i, slots[0], out)?,
-            self.find_page(i, slots[1], out)?,
+            self.find_page(id, slots[0], out)?,
+            self.find_page(id, slots[1], out)?,
         ])
     }
 }

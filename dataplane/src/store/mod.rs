@@ -344,45 +344,45 @@ impl Store {
 
     /// Starts an operation, or resumes it after a wait.
     #[inline(always)]
-    fn advance(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        match self.ops[i].request {
-            Some(Request::Write { .. }) => self.begin_write(i, out),
-            Some(Request::Read { .. }) => self.begin_read(i, out),
-            _ => self.advance_rare(i, out),
+    fn advance(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        match self.ops[id].request {
+            Some(Request::Write { .. }) => self.begin_write(id, out),
+            Some(Request::Read { .. }) => self.begin_read(id, out),
+            _ => self.advance_rare(id, out),
         }
     }
 
     #[inline(never)]
-    fn advance_rare(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    fn advance_rare(&mut self, id: OpId, out: &mut Vec<Effect>) {
         // Match in place to avoid copying the large request. Each step extracts the fields that it needs.
-        match self.ops[i].request {
-            None => self.advance_free(i, out),
+        match self.ops[id].request {
+            None => self.advance_free(id, out),
             Some(Request::Write { .. } | Request::Read { .. }) => unreachable!("`advance` begins it"),
-            Some(Request::Zero { .. }) => self.begin_zero(i, out),
-            Some(Request::Flush) => self.begin_flush(i),
-            Some(Request::Confirm) => self.end(i, Reply::Done, out),
-            Some(Request::Digest { .. }) => self.go_on_digest(i, out),
-            Some(Request::Install { .. }) if self.ops[i].reclaim == ops::Reclaim::Running => {
-                self.journal_reclaiming(i, out)
+            Some(Request::Zero { .. }) => self.begin_zero(id, out),
+            Some(Request::Flush) => self.begin_flush(id),
+            Some(Request::Confirm) => self.end(id, Reply::Done, out),
+            Some(Request::Digest { .. }) => self.go_on_digest(id, out),
+            Some(Request::Install { .. }) if self.ops[id].reclaim == ops::Reclaim::Running => {
+                self.journal_reclaiming(id, out)
             }
-            Some(Request::Install { .. }) => self.begin_install(i, out),
-            Some(Request::Settle { .. }) => self.begin_settle(i, out),
-            Some(Request::GiveUp { .. }) => self.begin_give_up(i, out),
-            Some(Request::Map(_)) => self.answer_map(i, out),
-            Some(Request::Summary { chunk, first }) => self.go_on_summary(i, &chunk, first, out),
-            Some(Request::Guard { chunk, config }) => self.begin_guard(i, &chunk, config, out),
-            Some(Request::Merge { .. }) => self.begin_merge(i, out),
-            Some(Request::Room | Request::Space) => self.answer_room(i, out),
-            Some(Request::Seal | Request::Stamp) => self.begin_seal(i, out),
-            Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(i, out),
-            Some(Request::DropChunk(_)) => self.begin_drop(i, out),
+            Some(Request::Install { .. }) => self.begin_install(id, out),
+            Some(Request::Settle { .. }) => self.begin_settle(id, out),
+            Some(Request::GiveUp { .. }) => self.begin_give_up(id, out),
+            Some(Request::Map(_)) => self.answer_map(id, out),
+            Some(Request::Summary { chunk, first }) => self.go_on_summary(id, &chunk, first, out),
+            Some(Request::Guard { chunk, config }) => self.begin_guard(id, &chunk, config, out),
+            Some(Request::Merge { .. }) => self.begin_merge(id, out),
+            Some(Request::Room | Request::Space) => self.answer_room(id, out),
+            Some(Request::Seal | Request::Stamp) => self.begin_seal(id, out),
+            Some(Request::CreateChunk(_) | Request::CreateInDoubt(_)) => self.begin_create(id, out),
+            Some(Request::DropChunk(_)) => self.begin_drop(id, out),
         }
     }
 
     /// Ends an operation with its answer.
     #[inline]
-    fn end(&mut self, i: OpId, reply: Reply, out: &mut Vec<Effect>) {
-        let op = &mut self.ops[i];
+    fn end(&mut self, id: OpId, reply: Reply, out: &mut Vec<Effect>) {
+        let op = &mut self.ops[id];
         if op.request.is_some() && op.step != ops::Step::Carried {
             out.push(Effect::Reply {
                 tag: Tag(op.tag),
@@ -395,15 +395,15 @@ impl Store {
             chunk.writers -= 1;
             chunk.written_ms = self.background.now_ms();
         }
-        self.ops.leave(i);
-        self.ops.tell_seals(i);
-        self.ops.give(i);
+        self.ops.leave(id);
+        self.ops.tell_seals(id);
+        self.ops.give(id);
     }
 
     #[cold]
-    fn refuse(&mut self, i: OpId, status: Status, out: &mut Vec<Effect>) {
+    fn refuse(&mut self, id: OpId, status: Status, out: &mut Vec<Effect>) {
         self.counters.refused += 1;
-        self.end(i, Reply::Refused(status), out);
+        self.end(id, Reply::Refused(status), out);
     }
 
     /// Continues every operation that is ready, and admits requests of the backlog.
@@ -417,8 +417,8 @@ impl Store {
     #[inline(never)]
     fn resume(&mut self, out: &mut Vec<Effect>) {
         loop {
-            if let Some(i) = self.ops.next_ready() {
-                self.advance(i, out);
+            if let Some(id) = self.ops.next_ready() {
+                self.advance(id, out);
             } else if let Some((tag, header, request)) = self.backlog.pop_front() {
                 // Dequeue before admitting. If the request fails the disk, `fail` answers the whole backlog and would
                 // answer this request twice.
@@ -483,9 +483,9 @@ impl Store {
         self.forget_raise();
         self.thin.iter_mut().for_each(Thin::forget_waiting);
         // The device may use the memory of a request until its I/O has ended: such requests are answered then.
-        for i in OpId::all() {
-            if self.ops.is_used(i) && self.ops[i].ios == 0 {
-                self.end(i, Reply::Refused(Status::DiskFailed), out);
+        for id in OpId::all() {
+            if self.ops.is_used(id) && self.ops[id].ios == 0 {
+                self.end(id, Reply::Refused(Status::DiskFailed), out);
                 self.ops.forget_waiting();
             }
         }

@@ -145,15 +145,15 @@ pub enum OpenError {
 }
 
 impl From<IoError> for OpenError {
-    fn from(e: IoError) -> Self {
-        OpenError::Io(e)
+    fn from(error: IoError) -> Self {
+        OpenError::Io(error)
     }
 }
 
 impl From<LoadError> for OpenError {
-    fn from(e: LoadError) -> Self {
-        match e {
-            LoadError::Io(e) => OpenError::Io(e),
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Io(error) => OpenError::Io(error),
             LoadError::Blank => OpenError::Blank,
             LoadError::Foreign => OpenError::Foreign,
             LoadError::Newer(version) => OpenError::Newer(version),

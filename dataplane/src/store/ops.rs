@@ -224,15 +224,15 @@ pub(super) struct Ops {
 impl std::ops::Index<OpId> for Ops {
     type Output = Op;
     #[inline]
-    fn index(&self, i: OpId) -> &Op {
-        &self.all[i.0 as usize]
+    fn index(&self, id: OpId) -> &Op {
+        &self.all[id.0 as usize]
     }
 }
 
 impl std::ops::IndexMut<OpId> for Ops {
     #[inline]
-    fn index_mut(&mut self, i: OpId) -> &mut Op {
-        &mut self.all[i.0 as usize]
+    fn index_mut(&mut self, id: OpId) -> &mut Op {
+        &mut self.all[id.0 as usize]
     }
 }
 
@@ -311,10 +311,10 @@ impl Ops {
         if self.free.len() <= FREES_MAX.saturating_sub(self.frees) {
             return None;
         }
-        let i = self.free.pop()?;
-        self.fill(i, tag, header);
-        self[i].request = Some(*request);
-        Some(i)
+        let id = self.free.pop()?;
+        self.fill(id, tag, header);
+        self[id].request = Some(*request);
+        Some(id)
     }
 
     /// Takes an operation for the freeing of an extent.
@@ -323,17 +323,17 @@ impl Ops {
         if self.frees >= FREES_MAX && !(is_quick && has_spare) {
             return None;
         }
-        let i = self.free.pop()?;
+        let id = self.free.pop()?;
         self.frees += 1;
-        let header = self[i].header;
-        self.fill(i, 0, &header);
-        self[i].request = None;
-        Some(i)
+        let header = self[id].header;
+        self.fill(id, 0, &header);
+        self[id].request = None;
+        Some(id)
     }
 
     #[inline]
-    fn fill(&mut self, i: OpId, tag: u64, header: &Header) {
-        let op = &mut self[i];
+    fn fill(&mut self, id: OpId, tag: u64, header: &Header) {
+        let op = &mut self[id];
         op.tag = tag;
         op.header = *header;
         op.step = Step::Begin;
@@ -358,15 +358,15 @@ impl Ops {
 
     /// Returns a finished operation to the slab.
     #[inline]
-    pub(super) fn give(&mut self, i: OpId) {
-        let op = &mut self[i];
+    pub(super) fn give(&mut self, id: OpId) {
+        let op = &mut self[id];
         assert!(op.used && op.ios == 0 && !op.bucketed);
         op.used = false;
         (op.digest, op.summing) = (None, None);
         if op.request.is_none() {
             self.frees -= 1;
         }
-        self.free.push(i);
+        self.free.push(id);
     }
 
     /// Operations in flight.
@@ -379,16 +379,16 @@ impl Ops {
         self.frees
     }
 
-    /// Whether slab entry `i` is in use.
-    pub(super) fn is_used(&self, i: OpId) -> bool {
-        self[i].used
+    /// Whether slab entry `id` is in use.
+    pub(super) fn is_used(&self, id: OpId) -> bool {
+        self[id].used
     }
 
     /// Puts an operation in its bucket. Returns whether it may start now.
     #[inline]
     pub(super) fn order(
         &mut self,
-        i: OpId,
+        id: OpId,
         place: u32,
         extent: u16,
         mask: BlockMask,
@@ -396,22 +396,22 @@ impl Ops {
     ) -> bool {
         let b = bucket(place, extent);
         let tail = self.buckets[b].tail;
-        let op = &mut self[i];
+        let op = &mut self[id];
         (op.place, op.extent, op.mask, op.exclusive) = (place, extent, mask, exclusive);
         (op.before, op.after, op.bucketed) = (tail, OpId::NONE, true);
         if tail == OpId::NONE {
-            self.buckets[b] = List { head: i, tail: i };
+            self.buckets[b] = List { head: id, tail: id };
             return true;
         }
-        self[tail].after = i;
-        self.buckets[b].tail = i;
-        !self.blocked(i)
+        self[tail].after = id;
+        self.buckets[b].tail = id;
+        !self.blocked(id)
     }
 
     /// Whether the operation conflicts with an earlier one in its bucket.
     #[inline]
-    pub(super) fn blocked(&mut self, i: OpId) -> bool {
-        let op = &self.all[i.0 as usize];
+    pub(super) fn blocked(&mut self, id: OpId) -> bool {
+        let op = &self.all[id.0 as usize];
         let mut at = op.before;
         while at != OpId::NONE {
             let other = &self.all[at.0 as usize];
@@ -443,8 +443,8 @@ impl Ops {
     }
 
     /// The last carried write of an operation's extent that came before it; [`OpId::NONE`] if there is none.
-    pub(super) fn carrier_before(&self, i: OpId) -> OpId {
-        let (op, mut at) = (&self[i], self[i].before);
+    pub(super) fn carrier_before(&self, id: OpId) -> OpId {
+        let (op, mut at) = (&self[id], self[id].before);
         while at != OpId::NONE
             && (self[at].copy == NIL || (self[at].place, self[at].extent) != (op.place, op.extent))
         {
@@ -474,21 +474,21 @@ impl Ops {
     }
 
     /// The blocks of an operation's extent that are being written.
-    pub(super) fn being_written(&self, i: OpId) -> BlockMask {
-        self.blocks_of(self[i].place, self[i].extent, |op| op.exclusive && op.ios > 0)
+    pub(super) fn being_written(&self, id: OpId) -> BlockMask {
+        self.blocks_of(self[id].place, self[id].extent, |op| op.exclusive && op.ios > 0)
     }
 
     /// The blocks that carried writes of an operation's extent are writing to a slot.
-    pub(super) fn being_written_to(&self, i: OpId, slot: u32) -> BlockMask {
-        self.blocks_of(self[i].place, self[i].extent, |op| {
+    pub(super) fn being_written_to(&self, id: OpId, slot: u32) -> BlockMask {
+        self.blocks_of(self[id].place, self[id].extent, |op| {
             op.copy != NIL && op.slot == slot && op.ios > 0
         })
     }
 
     /// Removes an operation from its bucket, and wakes the operations that this unblocks.
     #[inline]
-    pub(super) fn leave(&mut self, i: OpId) {
-        let op = &mut self[i];
+    pub(super) fn leave(&mut self, id: OpId) {
+        let op = &mut self[id];
         if !op.bucketed {
             return;
         }
@@ -504,13 +504,13 @@ impl Ops {
         } else {
             self[after].before = before;
         }
-        self.wake_after(i);
+        self.wake_after(id);
     }
 
     /// Wakes the later operations of an operation's bucket that are not blocked any more.
     #[inline]
-    pub(super) fn wake_after(&mut self, i: OpId) {
-        let mut at = self[i].after;
+    pub(super) fn wake_after(&mut self, id: OpId) {
+        let mut at = self[id].after;
         while at != OpId::NONE {
             if self[at].step == Step::Ordered && !self.blocked(at) {
                 self[at].step = Step::Begin;
@@ -522,29 +522,29 @@ impl Ops {
 
     /// Appends an operation to a list. It must not be in another list.
     #[inline]
-    pub(super) fn push(&mut self, list: &mut List, i: OpId) {
-        self[i].link = OpId::NONE;
+    pub(super) fn push(&mut self, list: &mut List, id: OpId) {
+        self[id].link = OpId::NONE;
         if list.head == OpId::NONE {
-            list.head = i;
+            list.head = id;
         } else {
             let tail = list.tail;
-            self[tail].link = i;
+            self[tail].link = id;
         }
-        list.tail = i;
+        list.tail = id;
     }
 
     /// Removes the first operation from a list.
     #[inline]
     pub(super) fn pop(&mut self, list: &mut List) -> Option<OpId> {
-        let i = list.head;
-        if i == OpId::NONE {
+        let id = list.head;
+        if id == OpId::NONE {
             return None;
         }
-        list.head = self[i].link;
+        list.head = self[id].link;
         if list.head == OpId::NONE {
             list.tail = OpId::NONE;
         }
-        Some(i)
+        Some(id)
     }
 
     /// Appends one list to another.
@@ -565,9 +565,9 @@ impl Ops {
 
     /// Marks an operation as ready. It must not be in another list.
     #[inline]
-    pub(super) fn wake(&mut self, i: OpId) {
+    pub(super) fn wake(&mut self, id: OpId) {
         let mut ready = self.ready;
-        self.push(&mut ready, i);
+        self.push(&mut ready, id);
         self.ready = ready;
     }
 
@@ -594,9 +594,9 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::journal_moved`].
-    pub(super) fn await_journal(&mut self, i: OpId) {
+    pub(super) fn await_journal(&mut self, id: OpId) {
         let mut list = self.awaiting_journal;
-        self.push(&mut list, i);
+        self.push(&mut list, id);
         self.awaiting_journal = list;
     }
 
@@ -608,9 +608,9 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::frame_freed`].
-    pub(super) fn await_frame(&mut self, i: OpId) {
+    pub(super) fn await_frame(&mut self, id: OpId) {
         let mut list = self.awaiting_frame;
-        self.push(&mut list, i);
+        self.push(&mut list, id);
         self.awaiting_frame = list;
     }
 
@@ -638,8 +638,8 @@ impl Ops {
     }
 
     /// Makes a journaled seal wait for all current operations of its volume that have an older generation.
-    pub(super) fn begin_seal(&mut self, i: OpId) {
-        let header = self[i].header;
+    pub(super) fn begin_seal(&mut self, id: OpId) {
+        let header = self[id].header;
         let is_older = |op: &&Op| {
             op.used
                 && op.is_owners()
@@ -647,7 +647,7 @@ impl Ops {
                 && op.header.generation < header.generation
         };
         let older = self.all.iter().filter(is_older).count() as u32;
-        (self[i].older, self[i].sealing) = (older, true);
+        (self[id].older, self[id].sealing) = (older, true);
         self.seals += 1;
     }
 
@@ -666,8 +666,8 @@ impl Ops {
         if !self[ended].is_owners() {
             return;
         }
-        for i in OpId::all() {
-            let op = &mut self[i];
+        for id in OpId::all() {
+            let op = &mut self[id];
             let waits = op.used
                 && op.older > 0
                 && op.header.volume == header.volume
@@ -676,7 +676,7 @@ impl Ops {
                 op.older -= 1;
                 // A seal that is not durable yet is answered after its flush instead.
                 if op.older == 0 && op.step == Step::Under {
-                    self.wake(i);
+                    self.wake(id);
                 }
             }
         }

@@ -11,26 +11,26 @@ use super::{Effect, Failure, Store};
 impl Store {
     /// Begins to free a quarantined slot for an operation that has found none. Returns false if it has to be refused.
     #[cold]
-    pub(super) fn begin_reclaiming(&mut self, i: OpId, out: &mut Vec<Effect>) -> bool {
-        let may_replace = self.may_replace_lost_record(i);
+    pub(super) fn begin_reclaiming(&mut self, id: OpId, out: &mut Vec<Effect>) -> bool {
+        let may_replace = self.may_replace_lost_record(id);
         let Some(slot) = self.quarantined.pop_if(|_| may_replace) else {
             return false;
         };
-        (self.ops[i].slot, self.ops[i].reclaim) = (slot, Reclaim::Running);
+        (self.ops[id].slot, self.ops[id].reclaim) = (slot, Reclaim::Running);
         // The journal entry names the chunk, so a drop must not end before.
-        self.tables.chunks[self.ops[i].place as usize].freeing += 1;
-        self.begin_zeroing(i, out);
+        self.tables.chunks[self.ops[id].place as usize].freeing += 1;
+        self.begin_zeroing(id, out);
         true
     }
 
     /// Removes the quarantine record, once the slot's zeros are durable.
-    pub(super) fn journal_reclaiming(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let (place, slot) = (self.ops[i].place, self.ops[i].slot);
-        let Some(frame) = self.find_page(i, slot, out) else {
+    pub(super) fn journal_reclaiming(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let (place, slot) = (self.ops[id].place, self.ops[id].slot);
+        let Some(frame) = self.find_page(id, slot, out) else {
             return;
         };
         if !self.make_room(ENTRY_MAX, out) {
-            return self.ops.await_journal(i);
+            return self.ops.await_journal(id);
         }
         if self.record(frame, slot) != Record::Quarantined {
             // The device returned an older page.
@@ -38,14 +38,14 @@ impl Store {
         }
         self.deallocated(slot);
         let need = self.put_record(place, frame, slot, Record::Free);
-        self.wait_flush(i, need, Step::FreeFlush);
+        self.wait_flush(id, need, Step::FreeFlush);
     }
 
     /// Begins the install again, once the free is durable.
-    pub(super) fn reclaimed(&mut self, i: OpId) {
-        self.tables.chunks[self.ops[i].place as usize].freeing -= 1;
+    pub(super) fn reclaimed(&mut self, id: OpId) {
+        self.tables.chunks[self.ops[id].place as usize].freeing -= 1;
         self.background.wake();
-        (self.ops[i].step, self.ops[i].reclaim) = (Step::Begin, Reclaim::Done);
-        self.ops.wake(i);
+        (self.ops[id].step, self.ops[id].reclaim) = (Step::Begin, Reclaim::Done);
+        self.ops.wake(id);
     }
 }

@@ -51,17 +51,17 @@ impl Store {
 
     /// Whether the disk has this format or a later one. If not, parks the operation until it has.
     #[inline]
-    pub(super) fn has_format(&mut self, i: OpId, format: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn has_format(&mut self, id: OpId, format: u32, out: &mut Vec<Effect>) -> bool {
         let has = self.layout.superblock.format >= format;
         if !has {
-            self.await_format(i, format, out);
+            self.await_format(id, format, out);
         }
         has
     }
 
     #[cold]
-    fn await_format(&mut self, i: OpId, format: u32, out: &mut Vec<Effect>) {
-        self.ops.await_journal(i);
+    fn await_format(&mut self, id: OpId, format: u32, out: &mut Vec<Effect>) {
+        self.ops.await_journal(id);
         if !self.raise.is_writing() {
             self.raise.format = format;
             let old = self.layout.superblock;

@@ -11,35 +11,35 @@ use crate::replica::{ExtentImage, Reply, Request, Status, View};
 
 impl Store {
     #[inline(never)]
-    pub(super) fn begin_read(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        if self.ops[i].early == Early::Reading {
-            self.ops[i].early = Early::Awaited;
+    pub(super) fn begin_read(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        if self.ops[id].early == Early::Reading {
+            self.ops[id].early = Early::Awaited;
             return;
         }
-        let Some(Request::Read { span, ref view, .. }) = self.ops[i].request else {
+        let Some(Request::Read { span, ref view, .. }) = self.ops[id].request else {
             unreachable!()
         };
-        let place = self.ops[i].place;
+        let place = self.ops[id].place;
         if !matches!(view, View::All) || self.tables.chunks[place as usize].uppers.is_used() {
-            return self.read_view(i, out);
+            return self.read_view(id, out);
         }
         if !self.alive(place, &span.chunk) {
-            self.refuse(i, Status::NoChunk, out);
+            self.refuse(id, Status::NoChunk, out);
             return;
         }
         let slot = self.tables.chunks[place as usize].slot(span.extent);
         let mut image = ExtentImage::default();
         if slot != ABSENT {
             let slot = slot & !EMPTY;
-            let Some(frame) = self.find_page(i, slot, out) else {
-                return self.read_early(i, slot, out);
+            let Some(frame) = self.find_page(id, slot, out) else {
+                return self.read_early(id, slot, out);
             };
             let Some(record) = self.extent_record(frame, slot, &span.chunk, span.extent, Version::ZERO)
             else {
                 return self.fail(Failure::MetadataRead, out);
             };
             image = record.image;
-            (self.ops[i].expected, self.ops[i].crc_u) = (image.crcs, image.crc_u & span.mask());
+            (self.ops[id].expected, self.ops[id].crc_u) = (image.crcs, image.crc_u & span.mask());
         }
         self.counters.reads += 1;
         let mask = span.mask();
@@ -51,41 +51,41 @@ impl Store {
                 lost |= unknown;
             }
         }
-        let op = &mut self.ops[i];
+        let op = &mut self.ops[id];
         op.step = Step::Under;
         op.holes = mask & !(valid | lost | unknown);
         op.bad = lost | unknown;
         op.lost = lost;
-        self.read_blocks(i, slot & !EMPTY, valid, out);
-        if self.ops[i].ios == 0 {
-            self.end_read(i, out);
+        self.read_blocks(id, slot & !EMPTY, valid, out);
+        if self.ops[id].ios == 0 {
+            self.end_read(id, out);
         }
     }
 
     /// Reads blocks of a slot into their places in the request's memory.
     #[inline]
-    pub(super) fn read_blocks(&mut self, i: OpId, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
-        let Some(Request::Read { span, data, .. }) = self.ops[i].request else {
+    pub(super) fn read_blocks(&mut self, id: OpId, slot: u32, valid: BlockMask, out: &mut Vec<Effect>) {
+        let Some(Request::Read { span, data, .. }) = self.ops[id].request else {
             unreachable!()
         };
-        let valid = match self.ops[i].early {
-            Early::Read => self.take_early(i, slot, valid),
+        let valid = match self.ops[id].early {
+            Early::Read => self.take_early(id, slot, valid),
             _ => valid,
         };
         let valid = if self.carry.len() > 0 {
-            self.read_carried(i, slot, valid)
+            self.read_carried(id, slot, valid)
         } else {
             valid
         };
         mask_runs(valid, |first, count| {
-            self.ops[i].ios += 1;
+            self.ops[id].ios += 1;
             out.push(Effect::Io {
-                token: token(Kind::Data, 0, first, count, i.0),
+                token: token(Kind::Data, 0, first, count, id.0),
                 io: Io::Read {
                     offset: self.layout.block_at(slot, first),
                     len: u32::from(count) * BLOCK as u32,
                     data: data.advance(usize::from(first - span.first) * BLOCK),
-                    crcs: Some(self.ops[i].crc_u >> first),
+                    crcs: Some(self.ops[id].crc_u >> first),
                 },
             });
         });
@@ -95,7 +95,7 @@ impl Store {
     #[inline]
     pub(super) fn read_completed(
         &mut self,
-        i: OpId,
+        id: OpId,
         first: u8,
         count: u8,
         completion: &Completion,
@@ -103,8 +103,8 @@ impl Store {
     ) {
         if completion.result.is_ok() {
             let trusting =
-                planted::on(Bug::IgnoreInDoubt) && self.in_doubt(self.ops[i].place, self.ops[i].extent);
-            let op = &mut self.ops[i];
+                planted::on(Bug::IgnoreInDoubt) && self.in_doubt(self.ops[id].place, self.ops[id].extent);
+            let op = &mut self.ops[id];
             for k in 0..count {
                 let b = usize::from(first + k);
                 op.found[b] = completion.crcs[usize::from(k)];
@@ -115,32 +115,32 @@ impl Store {
             }
         } else if count == 1 {
             self.counters.read_errors += 1;
-            self.ops[i].bad |= 1 << first;
+            self.ops[id].bad |= 1 << first;
         } else {
-            let Some(Request::Read { view, .. }) = self.ops[i].request else {
+            let Some(Request::Read { view, .. }) = self.ops[id].request else {
                 unreachable!()
             };
-            let blocks = block_mask(first, count) & !self.ops[i].holes;
+            let blocks = block_mask(first, count) & !self.ops[id].holes;
             let (_, slot) = self
                 .shown(
-                    (self.ops[i].place, self.ops[i].extent),
+                    (self.ops[id].place, self.ops[id].extent),
                     &view,
                     HEAD,
                     1 << blocks.trailing_zeros(),
                 )
                 .expect("the blocks of a read are locked");
             for b in (first..first + count).filter(|b| blocks >> b & 1 != 0) {
-                self.read_blocks(i, slot, 1 << b, out);
+                self.read_blocks(id, slot, 1 << b, out);
             }
         }
-        if self.ops[i].ios == 0 && self.ops[i].step == Step::Under {
-            self.end_read(i, out);
+        if self.ops[id].ios == 0 && self.ops[id].step == Step::Under {
+            self.end_read(id, out);
         }
     }
 
     #[inline]
-    pub(super) fn end_read(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let op = &self.ops[i];
+    pub(super) fn end_read(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let op = &self.ops[id];
         let reply = Reply::Read {
             holes: op.holes,
             absent: op.rest,
@@ -154,7 +154,7 @@ impl Store {
                 op.next_epoch
             },
         };
-        self.end(i, reply, out);
+        self.end(id, reply, out);
     }
 
     /// The region of an extent is in doubt.

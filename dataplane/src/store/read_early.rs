@@ -11,8 +11,8 @@ use crate::replica::Request;
 impl Store {
     /// Reads all blocks of a request that waits for its first record.
     #[cold]
-    pub(super) fn read_early(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) {
-        let op = &self.ops[i];
+    pub(super) fn read_early(&mut self, id: OpId, slot: u32, out: &mut Vec<Effect>) {
+        let op = &self.ops[id];
         let Some(Request::Read { span, data, .. }) = op.request else {
             unreachable!()
         };
@@ -23,10 +23,10 @@ impl Store {
         {
             return;
         }
-        let op = &mut self.ops[i];
+        let op = &mut self.ops[id];
         (op.early, op.slot, op.ios) = (Early::Reading, slot, op.ios + 1);
         out.push(Effect::Io {
-            token: token(Kind::Early, 0, span.first, span.count, i.0),
+            token: token(Kind::Early, 0, span.first, span.count, id.0),
             io: Io::Read {
                 offset: self.layout.block_at(slot, span.first),
                 len: u32::from(span.count) * BLOCK as u32,
@@ -37,11 +37,11 @@ impl Store {
     }
 
     #[cold]
-    pub(super) fn early_completed(&mut self, i: OpId, first: u8, count: u8, completion: &Completion) {
-        if self.ops[i].early == Early::Awaited {
-            self.ops.wake(i);
+    pub(super) fn early_completed(&mut self, id: OpId, first: u8, count: u8, completion: &Completion) {
+        if self.ops[id].early == Early::Awaited {
+            self.ops.wake(id);
         }
-        let op = &mut self.ops[i];
+        let op = &mut self.ops[id];
         op.early = Early::Over;
         if completion.result.is_ok() {
             op.early = Early::Read;
@@ -51,8 +51,8 @@ impl Store {
 
     /// Those of the valid blocks of a slot that still have to be read.
     #[cold]
-    pub(super) fn take_early(&mut self, i: OpId, slot: u32, mut valid: BlockMask) -> BlockMask {
-        let op = &mut self.ops[i];
+    pub(super) fn take_early(&mut self, id: OpId, slot: u32, mut valid: BlockMask) -> BlockMask {
+        let op = &mut self.ops[id];
         op.early = Early::Over;
         for b in 0..BLOCKS_PER_EXTENT {
             match op.slot == slot && (valid & op.crc_u) >> b & 1 == 1 && op.found[b] == op.expected[b] {

@@ -12,43 +12,43 @@ use crate::planted::{self, Bug};
 use crate::replica::{Request, Status, View, is_scattered};
 
 impl Store {
-    pub(super) fn read_view(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let Some(Request::Read { span, view, .. }) = self.ops[i].request else {
+    pub(super) fn read_view(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let Some(Request::Read { span, view, .. }) = self.ops[id].request else {
             unreachable!()
         };
-        let (place, extent) = (self.ops[i].place, span.extent);
-        if self.ops[i].cursor == 0 {
+        let (place, extent) = (self.ops[id].place, span.extent);
+        if self.ops[id].cursor == 0 {
             // Only the volume's owner knows whether a region in doubt is complete.
             let is_unsure = matches!(view, View::Base(_)) && self.in_doubt(place, extent);
             let is_outdated = matches!(view, View::Base(_))
-                && self.ops[i].header.stable.0 < self.tables.chunks[place as usize].entry.guard.into()
+                && self.ops[id].header.stable.0 < self.tables.chunks[place as usize].entry.guard.into()
                 && !planted::on(Bug::OldReaderServed);
             if !self.alive(place, &span.chunk)
                 || is_outdated
                 || is_unsure && !planted::on(Bug::BaseReadInDoubt)
             {
-                return self.refuse(i, Status::NoChunk, out);
+                return self.refuse(id, Status::NoChunk, out);
             }
             self.counters.reads += 1;
-            let op = &mut self.ops[i];
+            let op = &mut self.ops[id];
             (op.cursor, op.rest, op.epoch, op.next_epoch) = (1, span.mask(), HEAD, Version::ZERO);
         }
         let suspect = self.tables.chunks[place as usize].entry.suspect;
         let is_suspect = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
         while let Some((epoch, slot)) =
-            self.shown((place, extent), &view, self.ops[i].epoch, self.ops[i].rest)
+            self.shown((place, extent), &view, self.ops[id].epoch, self.ops[id].rest)
         {
-            let Some(frame) = self.find_page(i, slot, out) else {
+            let Some(frame) = self.find_page(id, slot, out) else {
                 let upper = self.tables.chunks[place as usize].uppers.get(extent, epoch);
-                if self.ops[i].epoch == HEAD && upper.is_none_or(|upper| span.mask() & !upper.known == 0) {
-                    self.read_early(i, slot, out);
+                if self.ops[id].epoch == HEAD && upper.is_none_or(|upper| span.mask() & !upper.known == 0) {
+                    self.read_early(id, slot, out);
                 }
                 return;
             };
             let Some(record) = self.extent_record(frame, slot, &span.chunk, extent, epoch) else {
                 return self.fail(Failure::MetadataRead, out);
             };
-            let (image, op) = (record.image, &mut self.ops[i]);
+            let (image, op) = (record.image, &mut self.ops[id]);
             let (valid, zero, lost) = (image.valid & op.rest, image.zero & op.rest, image.lost & op.rest);
             (op.epoch, op.rest) = (epoch, op.rest & !image.known());
             if crate::code::is_column(span.chunk.key.layer) {
@@ -74,11 +74,11 @@ impl Store {
                     blocks = span.mask();
                 }
             }
-            self.read_blocks(i, slot, blocks, out);
+            self.read_blocks(id, slot, blocks, out);
         }
         let is_unknown = self.unknown(place, extent) && view.shows(Version::ZERO);
         let is_given_up = is_unknown && !self.in_doubt(place, extent);
-        let op = &mut self.ops[i];
+        let op = &mut self.ops[id];
         if is_unknown {
             op.lost |= if is_given_up { op.rest } else { 0 };
             op.bad |= std::mem::take(&mut op.rest);
@@ -89,7 +89,7 @@ impl Store {
         }
         op.step = Step::Under;
         if op.ios == 0 {
-            self.end_read(i, out);
+            self.end_read(id, out);
         }
     }
 

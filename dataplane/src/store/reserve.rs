@@ -34,17 +34,17 @@ impl Reserve {
 
 impl Store {
     /// Whether the disk has no slot for an operation.
-    pub(super) fn is_full_for(&self, i: OpId) -> bool {
+    pub(super) fn is_full_for(&self, id: OpId) -> bool {
         #[cfg(test)]
         if !self.windows.has_reserve {
             return self.windows.free() == 0;
         }
         let reserve = Reserve::of(self.slots());
-        let entry = &self.tables.chunks[self.ops[i].place as usize].entry;
+        let entry = &self.tables.chunks[self.ops[id].place as usize].entry;
         // The zeros of a clone look like those of a trim, but are never freed.
         let is_coded = || entry.guard != 0 || self.records.contains_key(&entry.chunk.key.volume);
-        let kept = match &self.ops[i].request {
-            _ if self.ops[i].reclaim == Reclaim::Done => 0,
+        let kept = match &self.ops[id].request {
+            _ if self.ops[id].reclaim == Reclaim::Done => 0,
             Some(Request::Install { image, .. }) if image.valid == 0 && image.lost != 0 => 0,
             // After a crash, only one replica may have the zeros of a trim.
             Some(Request::Install {
@@ -53,7 +53,7 @@ impl Store {
                 image,
                 ..
             }) if image.zero == u16::MAX && is_coded() => reserve.by_trims,
-            _ if self.may_replace_lost_record(i) => reserve.by_data / 2,
+            _ if self.may_replace_lost_record(id) => reserve.by_data / 2,
             Some(Request::Zero {
                 span,
                 epoch: Version(1),
@@ -62,7 +62,7 @@ impl Store {
             }) if usize::from(span.count) == BLOCKS_PER_EXTENT && is_coded() => reserve.by_trims,
             _ if self.spares_room
                 && self.windows.free() <= self.slots() / SPARED_SHARE
-                && self.overwrites_snapshot(i) =>
+                && self.overwrites_snapshot(id) =>
             {
                 return true;
             }
@@ -77,8 +77,8 @@ impl Store {
     }
 
     /// Whether an operation is a guest's change of an extent that has a record from before a snapshot.
-    fn overwrites_snapshot(&self, i: OpId) -> bool {
-        let op = &self.ops[i];
+    fn overwrites_snapshot(&self, id: OpId) -> bool {
+        let op = &self.ops[id];
         let chunk = &self.tables.chunks[op.place as usize];
         matches!(op.request, Some(Request::Write { .. } | Request::Zero { .. }))
             && op.epoch > Version(1)
@@ -86,8 +86,8 @@ impl Store {
     }
 
     /// Whether an operation is an install in a suspect region. On the last replica, that region serves no request until it is done.
-    pub(super) fn may_replace_lost_record(&self, i: OpId) -> bool {
-        let op = &self.ops[i];
+    pub(super) fn may_replace_lost_record(&self, id: OpId) -> bool {
+        let op = &self.ops[id];
         matches!(op.request, Some(Request::Install { extent, .. }) if self.is_suspect(op.place, extent))
     }
 }

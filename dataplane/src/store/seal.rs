@@ -14,18 +14,18 @@ use crate::replica::{Age, Held, Reply, Request, Sealed, Status};
 use crate::stamp::Stamp;
 
 impl Store {
-    pub(super) fn begin_seal(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let header = self.ops[i].header;
-        if self.ops[i].step == Step::Under {
-            return self.answer_seal(i, out);
+    pub(super) fn begin_seal(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let header = self.ops[id].header;
+        if self.ops[id].step == Step::Under {
+            return self.answer_seal(id, out);
         }
         let stamp = Stamp::unpack(header.stable);
-        if stamp.is_set() && !self.has_format(i, FORMAT_STAMPS, out) {
+        if stamp.is_set() && !self.has_format(id, FORMAT_STAMPS, out) {
             return;
         }
         // A replica's stale standing must be durable before the new owner's first request.
         if !self.journal_standings(out) || !self.make_room(ENTRY_MAX, out) {
-            self.ops.await_journal(i);
+            self.ops.await_journal(id);
             return;
         }
         let v = self.tables.volume_or_new(header.volume);
@@ -35,7 +35,7 @@ impl Store {
         if header.generation.0 < volume.entry.sealed
             || is_earlier && header.generation.0 > volume.entry.sealed
         {
-            self.refuse(i, Status::StaleGeneration, out);
+            self.refuse(id, Status::StaleGeneration, out);
             return;
         }
         volume.entry.sealed = header.generation.0;
@@ -47,23 +47,23 @@ impl Store {
         let need = self
             .journal
             .append(&mut self.arena, &Entry::Volume { index: v, entry });
-        if let Some(Request::Seal) = self.ops[i].request {
-            self.ops.begin_seal(i);
+        if let Some(Request::Seal) = self.ops[id].request {
+            self.ops.begin_seal(id);
         }
-        self.wait_flush(i, need, Step::LastFlush);
+        self.wait_flush(id, need, Step::LastFlush);
     }
 
     /// The seal is durable: it is answered when all older operations have ended.
-    pub(super) fn seal_durable(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        if self.ops[i].older == 0 {
-            self.answer_seal(i, out);
+    pub(super) fn seal_durable(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        if self.ops[id].older == 0 {
+            self.answer_seal(id, out);
         } else {
-            self.ops[i].step = Step::Under;
+            self.ops[id].step = Step::Under;
         }
     }
 
-    fn answer_seal(&mut self, i: OpId, out: &mut Vec<Effect>) {
-        let volume = self.ops[i].header.volume;
+    fn answer_seal(&mut self, id: OpId, out: &mut Vec<Effect>) {
+        let volume = self.ops[id].header.volume;
         let place = self.tables.volume(volume);
         let mut sealed = Sealed {
             disk: self.uuid(),
@@ -73,7 +73,7 @@ impl Store {
             ages: Vec::new(),
             chunks: Vec::new(),
         };
-        let config = Some(Stamp::unpack(self.ops[i].header.stable).config).filter(|&config| config > 0);
+        let config = Some(Stamp::unpack(self.ops[id].header.stable).config).filter(|&config| config > 0);
         for place in self.tables.chunks_of(volume) {
             let recent = self.name_recent(place);
             let chunk = &mut self.tables.chunks[place as usize];
@@ -97,7 +97,7 @@ impl Store {
                 }));
             }
         }
-        self.end(i, Reply::Sealed(Box::new(sealed)), out);
+        self.end(id, Reply::Sealed(Box::new(sealed)), out);
     }
 
     /// The stamp of each volume that has one here.

@@ -50,12 +50,12 @@ fn add(hash: &mut [u8; 32], extent: u16, epoch: Version, image: &ExtentImage) {
 }
 
 impl Store {
-    pub(super) fn go_on_summary(&mut self, i: OpId, chunk: &ChunkRef, first: u8, out: &mut Vec<Effect>) {
-        let place = self.ops[i].place;
+    pub(super) fn go_on_summary(&mut self, id: OpId, chunk: &ChunkRef, first: u8, out: &mut Vec<Effect>) {
+        let place = self.ops[id].place;
         if !self.alive(place, chunk) {
-            return self.refuse(i, Status::NoChunk, out);
+            return self.refuse(id, Status::NoChunk, out);
         }
-        let mut at = self.ops[i].summing.take().unwrap_or_else(|| {
+        let mut at = self.ops[id].summing.take().unwrap_or_else(|| {
             Box::new(Summing {
                 summary: Box::default(),
                 first,
@@ -74,9 +74,9 @@ impl Store {
             // A store may forget a record of epoch zero without data at any time.
             let slot = state.slot_at(extent, epoch);
             if slot != ABSENT && slot & EMPTY == 0 {
-                let Some(frame) = self.find_page(i, slot, out) else {
+                let Some(frame) = self.find_page(id, slot, out) else {
                     at.pages += 1;
-                    self.ops[i].summing = Some(at);
+                    self.ops[id].summing = Some(at);
                     return;
                 };
                 let Some(record) = self.extent_record(frame, slot, chunk, extent, epoch) else {
@@ -111,6 +111,6 @@ impl Store {
             summary.unsure |= if planted::on(bug) { 0 } else { regions };
         }
         self.counters.summaries += 1;
-        self.end(i, Reply::Summary(summary), out);
+        self.end(id, Reply::Summary(summary), out);
     }
 }

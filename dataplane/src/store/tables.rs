@@ -350,8 +350,8 @@ impl Tables {
 
     /// Updates the totals after a chunk's entry has changed.
     #[inline]
-    pub(super) fn recount(&mut self, i: u32) {
-        let chunk = &mut self.chunks[i as usize];
+    pub(super) fn recount(&mut self, place: u32) {
+        let chunk = &mut self.chunks[place as usize];
         let now = Totals::of(&chunk.entry);
         let old = std::mem::replace(&mut chunk.counted, now);
         self.totals.change(old, now);
@@ -376,19 +376,19 @@ impl Tables {
         }
     }
 
-    fn join(&mut self, i: u32) {
-        let list = self.list(self.chunks[i as usize].entry.chunk.key.volume);
-        list.push(i);
+    fn join(&mut self, place: u32) {
+        let list = self.list(self.chunks[place as usize].entry.chunk.key.volume);
+        list.push(place);
         let position = list.len() as u32 - 1;
-        self.chunks[i as usize].position = position;
+        self.chunks[place as usize].position = position;
     }
 
-    fn leave(&mut self, i: u32) {
-        let chunk = &self.chunks[i as usize];
+    fn leave(&mut self, place: u32) {
+        let chunk = &self.chunks[place as usize];
         let position = chunk.position;
         let list = self.list(chunk.entry.chunk.key.volume);
         let left = list.swap_remove(position as usize);
-        debug_assert_eq!(left, i);
+        debug_assert_eq!(left, place);
         if let Some(&moved) = list.get(position as usize) {
             self.chunks[moved as usize].position = position;
         }
@@ -404,9 +404,9 @@ impl Tables {
 
     /// Queues the chunk for background work.
     #[inline]
-    pub(super) fn watch(&mut self, i: u32) {
-        if !std::mem::replace(&mut self.chunks[i as usize].watched, true) {
-            self.watched.push_back(i);
+    pub(super) fn watch(&mut self, place: u32) {
+        if !std::mem::replace(&mut self.chunks[place as usize].watched, true) {
+            self.watched.push_back(place);
         }
     }
 
@@ -486,9 +486,9 @@ impl Tables {
         Some(i)
     }
 
-    /// Replaces the entry at index `i`. Keeps the index's queue membership and its contribution to the totals.
-    fn renew(&mut self, i: u32, entry: ChunkEntry) {
-        let chunk = &mut self.chunks[i as usize];
+    /// Replaces the entry at index `place`. Keeps the index's queue membership and its contribution to the totals.
+    fn renew(&mut self, place: u32, entry: ChunkEntry) {
+        let chunk = &mut self.chunks[place as usize];
         *chunk = Chunk {
             entry,
             watched: chunk.watched,
@@ -503,23 +503,24 @@ impl Tables {
     }
 
     /// The chunk is no longer served; its extents are to be freed.
-    pub(super) fn begin_drop(&mut self, i: u32) {
-        let chunk = &mut self.chunks[i as usize];
+    pub(super) fn begin_drop(&mut self, place: u32) {
+        let chunk = &mut self.chunks[place as usize];
         chunk.entry.state = ChunkState::Dropping;
-        self.dropping.insert((chunk.entry.chunk, i));
+        self.dropping.insert((chunk.entry.chunk, place));
         let key = chunk.entry.chunk.key;
-        self.chunk_index.remove(chunk_hash(key), i, |j| {
+        self.chunk_index.remove(chunk_hash(key), place, |j| {
             chunk_hash(self.chunks[j as usize].entry.chunk.key)
         });
     }
 
     /// Frees the entry of a dropped chunk after its last extent was freed.
-    pub(super) fn end_drop(&mut self, i: u32) {
-        self.leave(i);
-        self.dropping.remove(&(self.chunks[i as usize].entry.chunk, i));
-        self.renew(i, ChunkEntry::default());
-        self.recount(i);
-        self.free_chunks.push(i);
+    pub(super) fn end_drop(&mut self, place: u32) {
+        self.leave(place);
+        self.dropping
+            .remove(&(self.chunks[place as usize].entry.chunk, place));
+        self.renew(place, ChunkEntry::default());
+        self.recount(place);
+        self.free_chunks.push(place);
         while self
             .in_use()
             .last()

@@ -117,24 +117,24 @@ impl Store {
 
     /// Whether a slot has its space. If not, the operation waits for an allocation, and is refused if that fails.
     #[inline]
-    pub(super) fn has_space(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn has_space(&mut self, id: OpId, slot: u32, out: &mut Vec<Effect>) -> bool {
         match &self.thin {
             Some(thin) if thin.has[(slot / RUN) as usize] >> (slot % RUN) & 1 == 0 => {
-                self.allocate(i, slot, out);
+                self.allocate(id, slot, out);
                 false
             }
             _ => true,
         }
     }
 
-    fn allocate(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) {
+    fn allocate(&mut self, id: OpId, slot: u32, out: &mut Vec<Effect>) {
         let Some(thin) = &mut self.thin else { return };
         if let Some(allocation) = thin
             .allocations
             .iter_mut()
             .find(|allocation| allocation.covers(slot))
         {
-            return self.ops.push(&mut allocation.waiters, i);
+            return self.ops.push(&mut allocation.waiters, id);
         }
         let slots = self.layout.superblock.slots as u32;
         let (first, count) = match thin.tight {
@@ -154,7 +154,7 @@ impl Store {
             });
         }
         let mut waiters = List::EMPTY;
-        self.ops.push(&mut waiters, i);
+        self.ops.push(&mut waiters, id);
         thin.allocations.push(Allocation {
             first,
             count,
@@ -209,20 +209,20 @@ impl Store {
     /// Refuses the operations that wait for a slot which got no space. They all address the same extent. If it has no
     /// record yet, the slot is released.
     fn refuse_space(&mut self, slot: u32, mut waiters: List, out: &mut Vec<Effect>) {
-        if let Some(i) = waiters.first().filter(|_| self.windows.is_taken(slot)) {
-            self.give_back(i, slot);
+        if let Some(id) = waiters.first().filter(|_| self.windows.is_taken(slot)) {
+            self.give_back(id, slot);
         }
-        while let Some(i) = self.ops.pop(&mut waiters) {
-            self.refuse(i, Status::NoSpace, out);
+        while let Some(id) = self.ops.pop(&mut waiters) {
+            self.refuse(id, Status::NoSpace, out);
         }
     }
 
     /// Blocks of an extent were zeroed. If it was the whole extent, its space is deallocated.
-    pub(super) fn zeroed(&mut self, i: OpId, blocks: u8) {
+    pub(super) fn zeroed(&mut self, id: OpId, blocks: u8) {
         if self.thin.is_none() || usize::from(blocks) < BLOCKS_PER_EXTENT {
             return;
         }
-        let op = &self.ops[i];
+        let op = &self.ops[id];
         let slot = self.tables.chunks[op.place as usize].slot_at(op.extent, op.epoch);
         if slot != ABSENT {
             self.deallocated(slot & !EMPTY);

@@ -190,8 +190,8 @@ impl Windows {
 impl Store {
     /// Takes a slot from a window. The caller owns the slot until [`Windows::recorded`] or [`Store::give_back`].
     #[cold]
-    pub(super) fn take_slot(&mut self, i: OpId, out: &mut Vec<Effect>) -> Taken {
-        if self.is_full_for(i) {
+    pub(super) fn take_slot(&mut self, id: OpId, out: &mut Vec<Effect>) -> Taken {
+        if self.is_full_for(id) {
             return Taken::Full;
         }
         if let Some((slot, is_low)) = self.windows.take(self.journal.durable()) {
@@ -208,8 +208,8 @@ impl Store {
 
     /// Releases a slot that was taken but never written. Wakes operations that may be waiting for its window to be
     /// replaced.
-    pub(super) fn give_back(&mut self, i: OpId, slot: u32) {
-        let op = &self.ops[i];
+    pub(super) fn give_back(&mut self, id: OpId, slot: u32) {
+        let op = &self.ops[id];
         self.tables.chunks[op.place as usize].set_slot_at(op.extent, op.epoch, ABSENT, 0);
         self.windows.recorded(slot);
         self.windows.free_slot(slot);

@@ -28,7 +28,7 @@ pub(super) enum Found<T> {
 
 impl Store {
     #[inline(never)]
-    pub(super) fn begin_write(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    pub(super) fn begin_write(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Write {
             span,
             version,
@@ -36,44 +36,44 @@ impl Store {
             crc,
             data,
             ..
-        }) = self.ops[i].request
+        }) = self.ops[id].request
         else {
             unreachable!()
         };
-        if crc == Crc::U && !self.has_format(i, FORMAT_LOG, out) {
+        if crc == Crc::U && !self.has_format(id, FORMAT_LOG, out) {
             return;
         }
-        let epoch = self.tables.chunks[self.ops[i].place as usize].target(span.extent, epoch, version);
-        self.ops[i].epoch = epoch;
-        let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, true, out) else {
+        let epoch = self.tables.chunks[self.ops[id].place as usize].target(span.extent, epoch, version);
+        self.ops[id].epoch = epoch;
+        let Found::Here((slot, frame)) = self.prepare_change(id, &span.chunk, span.extent, true, out) else {
             return;
         };
         let mask = span.mask();
         let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
-        let is_carried = self.ops[i].may_carry && self.would_wait(i, slot, &record);
+        let is_carried = self.ops[id].may_carry && self.would_wait(id, slot, &record);
         if is_carried {
             // A crash must not leave a record without its data over unknown bytes, even if the journal rots.
-            if record.image.lost & mask != 0 || self.unknown(self.ops[i].place, span.extent) {
-                return self.write_in_place(i, out);
+            if record.image.lost & mask != 0 || self.unknown(self.ops[id].place, span.extent) {
+                return self.write_in_place(id, out);
             }
-            self.note_above(i, slot, &mut record);
+            self.note_above(id, slot, &mut record);
         } else if epoch != Version::ZERO {
-            if !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
+            if !self.may_rewrite(id, (slot, frame), &record, mask, 0) {
                 return;
             }
-            self.note_above(i, slot, &mut record);
+            self.note_above(id, slot, &mut record);
             if !planted::on(Bug::FirstWriteUnmarked) {
-                (self.ops[i].slot, self.ops[i].marks) = (slot, mask & !record.image.known());
-                record.first |= self.ops[i].marks;
+                (self.ops[id].slot, self.ops[id].marks) = (slot, mask & !record.image.known());
+                record.first |= self.ops[id].marks;
             }
         }
-        if record.image.lost & mask != 0 && self.ops[i].step != Step::FreeJournal {
+        if record.image.lost & mask != 0 && self.ops[id].step != Step::FreeJournal {
             // A lost block has unknown bytes in its place. If a loss of power kept only the new record, they would be
             // taken for the data. So the data is made durable before the record changes.
-            (self.ops[i].step, self.ops[i].may_carry) = (Step::Zeroing, false);
-            return self.write_data(i, slot, span.first, span.count, data, out);
+            (self.ops[id].step, self.ops[id].may_carry) = (Step::Zeroing, false);
+            return self.write_data(id, slot, span.first, span.count, data, out);
         }
         let image = &mut record.image;
         image.version = image.version.max(version);
@@ -81,33 +81,33 @@ impl Store {
         image.zero &= !mask;
         image.lost &= !mask;
         let blocks = usize::from(span.first)..usize::from(span.first + span.count);
-        let Some(Request::Write { crcs, .. }) = &self.ops[i].request else {
+        let Some(Request::Write { crcs, .. }) = &self.ops[id].request else {
             unreachable!()
         };
         copy_crcs(&mut image.crcs[blocks.clone()], &crcs[blocks]);
         image.crc_u = image.crc_u & !mask | crc.mask() & mask;
         if is_carried {
-            return self.carry(i, (slot, frame), record, out);
+            return self.carry(id, (slot, frame), record, out);
         }
         self.counters.writes += 1;
-        self.change_record(i, frame, slot, Record::Extent(record));
-        self.fill_batch(self.ops[i].place);
-        self.wait_journal(i);
-        self.write_data(i, slot, span.first, span.count, data, out);
+        self.change_record(id, frame, slot, Record::Extent(record));
+        self.fill_batch(self.ops[id].place);
+        self.wait_journal(id);
+        self.write_data(id, slot, span.first, span.count, data, out);
     }
 
     #[inline(never)]
-    pub(super) fn begin_zero(&mut self, i: OpId, out: &mut Vec<Effect>) {
+    pub(super) fn begin_zero(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let Some(Request::Zero {
             span,
             version,
             epoch,
             cover,
-        }) = self.ops[i].request
+        }) = self.ops[id].request
         else {
             unreachable!()
         };
-        let place = self.ops[i].place;
+        let place = self.ops[id].place;
         let chunk = &self.tables.chunks[place as usize];
         let epoch = chunk.target(span.extent, epoch, version);
         // An absent extent is zero already, unless its contents are unknown or something lies beneath.
@@ -121,33 +121,34 @@ impl Store {
         };
         if self.is_upgraded() && self.alive(place, &span.chunk) {
             if !create && chunk.slot_at(span.extent, epoch) == ABSENT {
-                return self.end(i, Reply::Durable, out);
+                return self.end(id, Reply::Durable, out);
             }
             // It has waited for all earlier changes of the extent by now.
-            self.ops[i].may_carry = span.mask() == BlockMask::MAX && !self.needs_record(place, span.extent);
+            self.ops[id].may_carry = span.mask() == BlockMask::MAX && !self.needs_record(place, span.extent);
         }
-        self.ops[i].epoch = epoch;
-        let Found::Here((slot, frame)) = self.prepare_change(i, &span.chunk, span.extent, create, out) else {
+        self.ops[id].epoch = epoch;
+        let Found::Here((slot, frame)) = self.prepare_change(id, &span.chunk, span.extent, create, out)
+        else {
             return;
         };
         let mut mask = span.mask();
         let Some(mut record) = self.extent_record(frame, slot, &span.chunk, span.extent, epoch) else {
             return self.fail(Failure::MetadataRead, out);
         };
-        let is_carried = self.ops[i].may_carry && self.would_wait(i, slot, &record);
+        let is_carried = self.ops[id].may_carry && self.would_wait(id, slot, &record);
         if epoch != Version::ZERO {
             if cover == Cover::Nothing {
                 // A write of other blocks may have made the record on some replicas only. The result must not depend on that.
                 mask &= record.image.known();
             }
             if mask == 0 {
-                self.undo_slot(i, frame, slot);
-                return self.end(i, Reply::Done, out);
+                self.undo_slot(id, frame, slot);
+                return self.end(id, Reply::Done, out);
             }
-            if !is_carried && !self.may_rewrite(i, (slot, frame), &record, mask, 0) {
+            if !is_carried && !self.may_rewrite(id, (slot, frame), &record, mask, 0) {
                 return;
             }
-            self.note_above(i, slot, &mut record);
+            self.note_above(id, slot, &mut record);
         }
         let blocks = self.blocks_to_empty(&record.image);
         let image = &mut record.image;
@@ -158,18 +159,18 @@ impl Store {
         image.crcs[usize::from(span.first)..usize::from(span.first + span.count)].fill(0);
         image.crc_u &= !mask;
         if is_carried {
-            let Some(at) = self.room_to_carry(i, 0, out) else {
+            let Some(at) = self.room_to_carry(id, 0, out) else {
                 return;
             };
             self.counters.zeroes += 1;
             self.journal_mark(place, 1 << (usize::from(span.extent) / EXTENTS_PER_REGION));
             record.first = 0;
-            let need = self.change_record(i, frame, slot, Record::Extent(record));
-            self.ops[i].wipe = Wipe {
+            let need = self.change_record(id, frame, slot, Record::Extent(record));
+            self.ops[id].wipe = Wipe {
                 blocks,
                 vacated: None,
             };
-            return self.enqueue(i, slot, need, (at, 0));
+            return self.enqueue(id, slot, need, (at, 0));
         }
         let (first, count) = match self.thin.is_some() && self.is_upgraded() && image.valid | image.lost == 0
         {
@@ -177,9 +178,9 @@ impl Store {
             false => (span.first, span.count),
         };
         self.counters.zeroes += 1;
-        self.change_record(i, frame, slot, Record::Extent(record));
-        self.wait_journal(i);
-        self.zero_data(i, slot, first, count, out);
+        self.change_record(id, frame, slot, Record::Extent(record));
+        self.wait_journal(id);
+        self.zero_data(id, slot, first, count, out);
     }
 
     /// The blocks to zero so that the slot of a record outside of doubt is empty. A thin file gets back only the space of whole slots.
@@ -192,8 +193,8 @@ impl Store {
 
     /// Whether a write in place would wait: for its dirty mark, for carried writes, or for the marks of first writes.
     #[inline]
-    fn would_wait(&self, i: OpId, slot: u32, record: &ExtentRecord) -> bool {
-        let op = &self.ops[i];
+    fn would_wait(&self, id: OpId, slot: u32, record: &ExtentRecord) -> bool {
+        let op = &self.ops[id];
         let is_held = || self.ops.blocks_of(op.place, op.extent, |other| other.copy != NIL) & op.mask != 0;
         self.tables.chunks[op.place as usize].marked >> (usize::from(op.extent) / EXTENTS_PER_REGION) & 1 == 0
             || self.carry.len() > 0 && is_held() && !planted::on(Bug::WritePassesCarried)
@@ -201,9 +202,9 @@ impl Store {
     }
 
     /// Links a new record to the next newer one.
-    pub(super) fn note_above(&self, i: OpId, slot: u32, record: &mut ExtentRecord) {
+    pub(super) fn note_above(&self, id: OpId, slot: u32, record: &mut ExtentRecord) {
         if self.windows.is_taken(slot) {
-            let uppers = &self.tables.chunks[self.ops[i].place as usize].uppers;
+            let uppers = &self.tables.chunks[self.ops[id].place as usize].uppers;
             record.above = uppers.above(record.extent, record.epoch);
         }
     }
@@ -213,74 +214,74 @@ impl Store {
     #[inline(always)]
     pub(super) fn prepare_change(
         &mut self,
-        i: OpId,
+        id: OpId,
         chunk: &ChunkRef,
         extent: u16,
         create: bool,
         out: &mut Vec<Effect>,
     ) -> Found<(u32, u32)> {
-        let place = self.ops[i].place;
+        let place = self.ops[id].place;
         if !self.alive(place, chunk) {
-            self.refuse(i, Status::NoChunk, out);
+            self.refuse(id, Status::NoChunk, out);
             return Found::Later;
         }
-        let epoch = self.ops[i].epoch;
+        let epoch = self.ops[id].epoch;
         let mut slot = self.tables.chunks[place as usize].slot_at(extent, epoch);
         if slot == ABSENT {
             if !create {
-                self.end(i, Reply::Done, out);
+                self.end(id, Reply::Done, out);
                 return Found::Later;
             }
-            if epoch != Version::ZERO && !self.has_format(i, FORMAT_EPOCHS, out) {
+            if epoch != Version::ZERO && !self.has_format(id, FORMAT_EPOCHS, out) {
                 return Found::Later;
             }
-            slot = match self.take_slot(i, out) {
+            slot = match self.take_slot(id, out) {
                 Taken::Slot(slot) => slot,
                 Taken::Full => {
-                    if !self.begin_reclaiming(i, out) {
-                        self.refuse(i, Status::NoSpace, out);
+                    if !self.begin_reclaiming(id, out) {
+                        self.refuse(id, Status::NoSpace, out);
                     }
                     return Found::Later;
                 }
                 Taken::Wait(need) => {
-                    self.wait_flush(i, need, Step::Begin);
+                    self.wait_flush(id, need, Step::Begin);
                     return Found::Later;
                 }
                 Taken::NoRoom => {
-                    self.ops.await_journal(i);
+                    self.ops.await_journal(id);
                     return Found::Later;
                 }
             };
             self.tables.chunks[place as usize].set_slot_at(extent, epoch, slot, 0);
         }
         slot &= !EMPTY;
-        let (version, data) = match self.ops[i].request {
+        let (version, data) = match self.ops[id].request {
             Some(Request::Write { version, .. }) => (version, true),
             Some(Request::Zero { version, .. }) => (version, false),
             Some(Request::Install { image, write, .. }) => (image.version, write != 0),
             _ => (Version::ZERO, false),
         };
         // A new slot needs room for its record, too.
-        if self.thin.is_some() && (data || self.windows.is_taken(slot)) && !self.has_space(i, slot, out) {
+        if self.thin.is_some() && (data || self.windows.is_taken(slot)) && !self.has_space(id, slot, out) {
             return Found::Later;
         }
-        self.count_writer(i, version);
+        self.count_writer(id, version);
         let region = usize::from(extent) / EXTENTS_PER_REGION;
         if self.tables.chunks[place as usize].marked >> region & 1 == 0
-            && !self.ops[i].may_carry
+            && !self.ops[id].may_carry
             && !planted::on(Bug::SkipDirtyMark)
-            && !self.mark_region(i, region, out)
+            && !self.mark_region(id, region, out)
         {
             return Found::Later;
         }
-        if epoch != Version::ZERO && self.windows.is_taken(slot) && !self.link(i, chunk, epoch, out) {
+        if epoch != Version::ZERO && self.windows.is_taken(slot) && !self.link(id, chunk, epoch, out) {
             return Found::Later;
         }
-        let Some(frame) = self.find_page(i, slot, out) else {
+        let Some(frame) = self.find_page(id, slot, out) else {
             return Found::Later;
         };
         if !self.make_room(ENTRY_MAX, out) {
-            self.ops.await_journal(i);
+            self.ops.await_journal(id);
             return Found::Later;
         }
         Found::Here((slot, frame))
@@ -288,21 +289,21 @@ impl Store {
 
     /// The frame of a slot's record page. Returns `None` and parks the operation if the page is not loaded yet.
     #[inline(always)]
-    pub(super) fn find_page(&mut self, i: OpId, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
+    pub(super) fn find_page(&mut self, id: OpId, slot: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let page = slot / RECORDS_PER_PAGE as u32;
         match self.cache.find(page) {
             cache::Found::Here(frame) => return Some(frame),
-            cache::Found::Loading(frame) => self.ops.push(self.cache.waiters(frame), i),
-            cache::Found::Absent => return self.load_page(i, page, out),
+            cache::Found::Loading(frame) => self.ops.push(self.cache.waiters(frame), id),
+            cache::Found::Absent => return self.load_page(id, page, out),
         }
         None
     }
 
     /// Parks the operation until a page is loaded, or until a frame is free for it. A page without records is not read.
     #[cold]
-    fn load_page(&mut self, i: OpId, page: u32, out: &mut Vec<Effect>) -> Option<u32> {
+    fn load_page(&mut self, id: OpId, page: u32, out: &mut Vec<Effect>) -> Option<u32> {
         let Some(frame) = self.cache.assign(page) else {
-            self.ops.await_frame(i);
+            self.ops.await_frame(id);
             return None;
         };
         let mut slots = self.layout.slots_of(page * RECORDS_PER_PAGE as u32);
@@ -311,7 +312,7 @@ impl Store {
             self.cache.loaded(frame);
             return Some(frame);
         }
-        self.ops.push(self.cache.waiters(frame), i);
+        self.ops.push(self.cache.waiters(frame), id);
         out.push(Effect::Io {
             token: token(Kind::Page, 0, 0, 0, frame),
             io: Io::Read {
@@ -361,8 +362,8 @@ impl Store {
 
     /// Changes a slot's record in memory and in the journal. The caller must have made room in the journal.
     #[inline(always)]
-    pub(super) fn change_record(&mut self, i: OpId, frame: u32, slot: u32, record: Record) -> u64 {
-        let (place, extent) = (self.ops[i].place, self.ops[i].extent);
+    pub(super) fn change_record(&mut self, id: OpId, frame: u32, slot: u32, record: Record) -> u64 {
+        let (place, extent) = (self.ops[id].place, self.ops[id].extent);
         let at = slot as usize % RECORDS_PER_PAGE * RECORD;
         let was_free = super::codec::get_u16(self.arena.bytes(frame as usize, 1), at) == 0;
         if was_free {
@@ -371,7 +372,7 @@ impl Store {
         let chunk = &mut self.tables.chunks[place as usize];
         let (epoch, known, empty) = match record {
             Record::Extent(r) => (r.epoch, r.image.known(), r.image.valid | r.image.lost == 0),
-            Record::Free | Record::Quarantined => (self.ops[i].epoch, 0, false),
+            Record::Free | Record::Quarantined => (self.ops[id].epoch, 0, false),
         };
         if empty && epoch != Version::ZERO {
             chunk.note_hollow(extent);
@@ -422,30 +423,30 @@ impl Store {
 
     /// The operation ends no sooner than its journal block has been written.
     #[inline]
-    pub(super) fn wait_journal(&mut self, i: OpId) {
-        self.ops[i].step = Step::Under;
+    pub(super) fn wait_journal(&mut self, id: OpId) {
+        self.ops[id].step = Step::Under;
         if planted::on(Bug::AckBeforeJournal) {
             return;
         }
-        self.ops[i].journaling = true;
-        self.ops.push(self.journal.waiters(), i);
+        self.ops[id].journaling = true;
+        self.ops.push(self.journal.waiters(), id);
     }
 
     /// Sends blocks to a slot.
     #[inline]
     pub(super) fn write_data(
         &mut self,
-        i: OpId,
+        id: OpId,
         slot: u32,
         first: u8,
         count: u8,
         data: crate::memory::Payload,
         out: &mut Vec<Effect>,
     ) {
-        self.ops[i].ios += 1;
+        self.ops[id].ios += 1;
         self.counters.data_writes += 1;
         out.push(Effect::Io {
-            token: token(Kind::Data, 0, first, count, i.0),
+            token: token(Kind::Data, 0, first, count, id.0),
             io: Io::Write {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,
@@ -455,10 +456,10 @@ impl Store {
     }
 
     /// Zeroes blocks of a slot.
-    pub(super) fn zero_data(&mut self, i: OpId, slot: u32, first: u8, count: u8, out: &mut Vec<Effect>) {
-        self.ops[i].ios += 1;
+    pub(super) fn zero_data(&mut self, id: OpId, slot: u32, first: u8, count: u8, out: &mut Vec<Effect>) {
+        self.ops[id].ios += 1;
         out.push(Effect::Io {
-            token: token(Kind::Data, ZEROS, first, count, i.0),
+            token: token(Kind::Data, ZEROS, first, count, id.0),
             io: Io::WriteZeroes {
                 offset: self.layout.block_at(slot, first),
                 len: u32::from(count) * BLOCK as u32,

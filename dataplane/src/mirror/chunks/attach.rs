@@ -64,11 +64,11 @@ impl Mirror {
             if disks.len() > 1 { disks } else { Vec::new() }
         };
         let not_alone: Vec<_> = (0..lists.numbers()).map(not_alone).collect();
-        for c in self.agenda.unprepared.iter() {
-            let number = lists.number(c.to_usize()) as usize;
+        for chunk_no in self.agenda.unprepared.iter() {
+            let number = lists.number(chunk_no.to_usize()) as usize;
             self.tally.exchange(before[number], after[number]);
-            for &d in &not_alone[number] {
-                self.disks[usize::from(d)].alone -= 1;
+            for &disk_no in &not_alone[number] {
+                self.disks[usize::from(disk_no)].alone -= 1;
             }
         }
         let forgetful = self.forgetful();
@@ -80,10 +80,10 @@ impl Mirror {
         });
         self.draw_compares();
         self.prepare_some(self.limits.prepare);
-        for p in self.pieces.ids() {
-            if self.pieces.is_used(p) && self.pieces[p].stage == Stage::Waiting {
-                let (c, region) = self.pieces[p].place();
-                self.recheck_region(c, region);
+        for piece_id in self.pieces.ids() {
+            if self.pieces.is_used(piece_id) && self.pieces[piece_id].stage == Stage::Waiting {
+                let (chunk_no, region) = self.pieces[piece_id].place();
+                self.recheck_region(chunk_no, region);
             }
         }
     }
@@ -100,24 +100,24 @@ impl Mirror {
             let suspect = disk.found.marked.iter().filter(|held| held.suspect);
             unusual.extend(suspect.map(|held| ChunkNo(held.chunk.key.chunk)));
             let missing = disk.replicas.without(&disk.found.held);
-            unusual.extend(missing.filter(|&c| self.is_missed(c, disk)));
+            unusual.extend(missing.filter(|&chunk_no| self.is_missed(chunk_no, disk)));
         }
-        unusual.retain(|&c| self.agenda.unprepared.contains(c));
-        unusual.iter().for_each(|&c| self.load(c));
+        unusual.retain(|&chunk_no| self.agenda.unprepared.contains(chunk_no));
+        unusual.iter().for_each(|&chunk_no| self.load(chunk_no));
         !unusual.is_empty()
     }
 
     /// For a replica that the disk does not hold: whether it existed before, as opposed to not being created yet.
-    fn is_missed(&self, c: ChunkNo, disk: &Disk) -> bool {
-        let list = &self.config.chunks[c];
+    fn is_missed(&self, chunk_no: ChunkNo, disk: &Disk) -> bool {
+        let list = &self.config.chunks[chunk_no];
         let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
         let fresh = in_sync.clone().any(|slot| slot.boot == BootId::default());
         in_sync.any(|slot| slot.disk == disk.uuid && (!fresh || slot.boot != BootId::default()))
     }
 
     fn disk_of(&self, slot: &Slot) -> Option<&Disk> {
-        let d = self.disks.find(slot.disk)?;
-        Some(&self.disks[usize::from(d)])
+        let disk_no = self.disks.find(slot.disk)?;
+        Some(&self.disks[usize::from(disk_no)])
     }
 
     /// Whether the disk has kept everything that it completed since the replica was recorded, flushed or not.
@@ -136,8 +136,8 @@ impl Mirror {
                 continue;
             }
             for slot in in_sync.filter(|slot| !self.keeps(slot)) {
-                let d = usize::from(self.disks.known(slot.disk));
-                disks[d] |= self.disks[d].sealed;
+                let disk_no = usize::from(self.disks.known(slot.disk));
+                disks[disk_no] |= self.disks[disk_no].sealed;
             }
         }
         disks
@@ -192,10 +192,10 @@ impl Mirror {
         }
         for _ in 0..batch {
             // Chunks whose comparison is next come first.
-            let Some(c) = self.agenda.unprepared.next_around(self.compares.chunks.place()) else {
+            let Some(chunk_no) = self.agenda.unprepared.next_around(self.compares.chunks.place()) else {
                 break;
             };
-            self.load(c);
+            self.load(chunk_no);
         }
         if self.agenda.unprepared.is_empty() {
             self.disks

@@ -15,18 +15,18 @@ const TIMELY_MAX: usize = 4096;
 impl Mirror {
     /// Marks a changed chunk as due. Unprepared chunks are skipped, because their preparation covers all changes.
     #[inline]
-    pub(in crate::mirror) fn touch(&mut self, c: ChunkNo) {
-        if self.agenda.unprepared.contains(c) {
+    pub(in crate::mirror) fn touch(&mut self, chunk_no: ChunkNo) {
+        if self.agenda.unprepared.contains(chunk_no) {
             return;
         }
         if self.phase != Phase::Serving || !planted::on(Bug::ChunkForgotten) {
-            self.agenda.due.insert(c);
+            self.agenda.due.insert(chunk_no);
         }
     }
 
     /// Makes all chunks of a list due.
     pub(in crate::mirror) fn touch_all(&mut self, chunks: &ChunkSet) {
-        chunks.iter().for_each(|c| self.touch(c));
+        chunks.iter().for_each(|chunk_no| self.touch(chunk_no));
     }
 
     pub(in crate::mirror) fn is_active(&self) -> bool {
@@ -44,15 +44,15 @@ impl Mirror {
     #[cold]
     fn attend_due(&mut self, out: &mut Vec<Effect>) {
         while self.is_active()
-            && let Some(c) = self.next_due()
+            && let Some(chunk_no) = self.next_due()
         {
-            self.load(c);
-            self.advance(c, out);
-            if self.is_active() && !self.agenda.due.contains(c) {
-                self.note(c, out);
+            self.load(chunk_no);
+            self.advance(chunk_no, out);
+            if self.is_active() && !self.agenda.due.contains(chunk_no) {
+                self.note(chunk_no, out);
             }
-            if self.is_active() && !self.agenda.due.contains(c) {
-                self.unload(c);
+            if self.is_active() && !self.agenda.due.contains(chunk_no) {
+                self.unload(chunk_no);
             }
         }
     }
@@ -69,41 +69,41 @@ impl Mirror {
     }
 
     /// Enters the chunk in the work lists that match its state.
-    fn note(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
-        self.recount(c);
-        for i in 0..SLOTS_MAX {
-            if self.chunks[c].slots[i].used {
-                self.see_to_flush(c, i, out);
-                let change = self.change_for(c, i);
-                self.set_change(c, i, change);
+    fn note(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
+        self.recount(chunk_no);
+        for slot_no in 0..SLOTS_MAX {
+            if self.chunks[chunk_no].slots[slot_no].used {
+                self.see_to_flush(chunk_no, slot_no, out);
+                let change = self.change_for(chunk_no, slot_no);
+                self.set_change(chunk_no, slot_no, change);
             }
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         for slot in chunk.slots.iter().filter(|slot| slot.used) {
             if slot.state == SlotState::Stale && slot.not_before > self.now {
-                self.agenda.later.insert((slot.not_before, c));
+                self.agenda.later.insert((slot.not_before, chunk_no));
             }
         }
         if chunk.pause_until > self.now {
-            self.agenda.later.insert((chunk.pause_until, c));
+            self.agenda.later.insert((chunk.pause_until, chunk_no));
         }
-        if self.is_put_off(c) {
-            self.agenda.put_off.insert(c);
+        if self.is_put_off(chunk_no) {
+            self.agenda.put_off.insert(chunk_no);
         }
-        if self.has_work(c) {
-            self.queue_work(c);
+        if self.has_work(chunk_no) {
+            self.queue_work(chunk_no);
         }
-        if self.may_compare(c) {
-            self.compares.chunks.insert(c);
+        if self.may_compare(chunk_no) {
+            self.compares.chunks.insert(chunk_no);
         }
-        if !self.unreadable.is_empty() && self.chunks[c].regions() == 0 {
-            self.unreadable.retain(|&(chunk, _), _| chunk != c);
+        if !self.unreadable.is_empty() && self.chunks[chunk_no].regions() == 0 {
+            self.unreadable.retain(|&(chunk, _), _| chunk != chunk_no);
         }
     }
 
     /// Records which proposal the replica in the slot needs.
-    pub(super) fn set_change(&mut self, c: ChunkNo, i: usize, change: Option<ChangeKind>) {
-        let slot = &mut self.chunks[c].slots[i];
+    pub(super) fn set_change(&mut self, chunk_no: ChunkNo, slot_no: usize, change: Option<ChangeKind>) {
+        let slot = &mut self.chunks[chunk_no].slots[slot_no];
         let (disk, old) = (slot.disk, std::mem::replace(&mut slot.change, change));
         if old == change {
             return;
@@ -111,46 +111,50 @@ impl Mirror {
         if let Some(old) = old
             && let Some(list) = self.agenda.changes.get_mut(&(old, disk))
         {
-            list.remove(c);
+            list.remove(chunk_no);
             if list.is_empty() {
                 self.agenda.changes.remove(&(old, disk));
             }
         }
         if let Some(change) = change {
-            self.agenda.changes.entry((change, disk)).or_default().insert(c);
+            self.agenda
+                .changes
+                .entry((change, disk))
+                .or_default()
+                .insert(chunk_no);
         }
     }
 
     /// Whether a request or proposal for the chunk was refused and should be retried.
-    pub(super) fn is_put_off(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
+    pub(super) fn is_put_off(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
         let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
         let mut slots = chunk.slots.iter().filter(|slot| slot.used);
         chunk.starved != 0
             || slots.clone().any(|slot| slot.refused)
-            || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(c)
+            || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(chunk_no)
     }
 
     /// Retries the chunks in `put_off`.
     pub(in crate::mirror) fn retry(&mut self) {
         for _ in 0..TIMELY_MAX {
-            let Some(c) = self.agenda.put_off.next() else {
+            let Some(chunk_no) = self.agenda.put_off.next() else {
                 break;
             };
-            self.agenda.put_off.remove(c);
-            self.agenda.put_off.go_to(c.next());
-            self.load(c);
-            self.chunks[c].starved &= self.resting_regions(c);
-            let none = self.chunks[c].readable() == 0;
+            self.agenda.put_off.remove(chunk_no);
+            self.agenda.put_off.go_to(chunk_no.next());
+            self.load(chunk_no);
+            self.chunks[chunk_no].starved &= self.resting_regions(chunk_no);
+            let none = self.chunks[chunk_no].readable() == 0;
             // The chunk was never written and no disk had room for it. A disk may have room by now.
-            let anew = none && self.is_fresh(c);
-            for slot in &mut self.chunks[c].slots {
+            let anew = none && self.is_fresh(chunk_no);
+            for slot in &mut self.chunks[chunk_no].slots {
                 slot.refused = false;
                 if anew && slot.lost != ReplicaFault::No {
                     slot.lost = ReplicaFault::Disk;
                 }
             }
-            self.touch(c);
+            self.touch(chunk_no);
         }
         (self.agenda.changed, self.agenda.changed_in_use) = (true, true);
     }
@@ -159,9 +163,9 @@ impl Mirror {
     pub(in crate::mirror) fn watch_chunks(&mut self) {
         for _ in 0..TIMELY_MAX {
             match self.agenda.later.first() {
-                Some(&(at, c)) if at <= self.now => {
+                Some(&(at, chunk_no)) if at <= self.now => {
                     self.agenda.later.pop_first();
-                    self.touch(c);
+                    self.touch(chunk_no);
                 }
                 _ => break,
             }
@@ -182,16 +186,16 @@ impl Mirror {
     }
 
     /// Derives the chunk's masks and counts from its slots after a change, and makes the chunk due.
-    pub(in crate::mirror) fn refresh(&mut self, c: ChunkNo) {
-        let chunk = &mut self.chunks[c];
-        chunk.derive(|d| self.disks[usize::from(d)].sealed);
+    pub(in crate::mirror) fn refresh(&mut self, chunk_no: ChunkNo) {
+        let chunk = &mut self.chunks[chunk_no];
+        chunk.derive(|disk_no| self.disks[usize::from(disk_no)].sealed);
         let readable = chunk.readable();
         let counts = chunk.in_sync | chunk.pending | chunk.active;
-        for (i, slot) in chunk.slots.iter_mut().enumerate() {
+        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
             if !slot.used && !slot.counted {
                 continue;
             }
-            let bit = 1u8 << i;
+            let bit = 1u8 << slot_no;
             let disk = &mut self.disks[usize::from(slot.disk)];
             let counted = counts & bit != 0;
             let faulty = counted && slot.lost != ReplicaFault::No;
@@ -208,35 +212,35 @@ impl Mirror {
         // Pieces and tasks may wait for this change.
         self.agenda.changed = true;
         self.agenda.changed_in_use |= chunk.pieces > 0;
-        self.recount(c);
-        self.touch(c);
+        self.recount(chunk_no);
+        self.touch(chunk_no);
     }
 
     /// Trusts, prepares and creates the chunk's replicas as far as currently possible.
-    pub(in crate::mirror) fn advance(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c];
+    pub(in crate::mirror) fn advance(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[chunk_no];
         if chunk.in_sync & chunk.lost != 0 {
-            self.accept(c, out);
+            self.accept(chunk_no, out);
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         if !chunk.ready && chunk.in_sync != 0 && chunk.in_sync & chunk.lost == 0 {
-            self.prepare(c, out);
+            self.prepare(chunk_no, out);
         }
         // A rebuild starts once the disk is sealed. The create request leaves an existing replica unchanged.
-        for i in 0..SLOTS_MAX {
-            let slot = &self.chunks[c].slots[i];
+        for slot_no in 0..SLOTS_MAX {
+            let slot = &self.chunks[chunk_no].slots[slot_no];
             let begin = slot.used
                 && slot.state == SlotState::Rebuilding
                 && !slot.active
                 && !slot.pending
                 && slot.lost == ReplicaFault::No
                 && !slot.creating
-                && !self.lacks_old_copy(c, i)
+                && !self.lacks_old_copy(chunk_no, slot_no)
                 && self.disks[usize::from(slot.disk)].sealed;
-            if begin && self.may_change(c, i) {
-                self.agenda.blocked.insert(c);
+            if begin && self.may_change(chunk_no, slot_no) {
+                self.agenda.blocked.insert(chunk_no);
             } else if begin {
-                self.create(c, i, out);
+                self.create(chunk_no, slot_no, out);
             }
         }
     }
@@ -251,20 +255,20 @@ impl Mirror {
             self.try_to_serve(out);
         }
         let in_use = std::mem::take(&mut self.agenda.changed_in_use);
-        for p in self.pieces.ids().take_while(|_| in_use) {
-            if self.pieces.is_used(p) {
-                if self.pieces[p].stage == Stage::Flushing {
-                    let disk = self.pieces[p].flush_disk;
-                    let chunk = &self.chunks[self.pieces[p].chunk];
+        for piece_id in self.pieces.ids().take_while(|_| in_use) {
+            if self.pieces.is_used(piece_id) {
+                if self.pieces[piece_id].stage == Stage::Flushing {
+                    let disk = self.pieces[piece_id].flush_disk;
+                    let chunk = &self.chunks[self.pieces[piece_id].chunk];
                     let there =
                         slots(chunk.readable()).any(|slot| chunk.slots[usize::from(slot)].disk == disk);
                     // The replica was lost or replaced, so its flush no longer matters.
                     if !there {
-                        self.flushes.remove_piece(p);
-                        self.unwritten(p);
+                        self.flushes.remove_piece(piece_id);
+                        self.unwritten(piece_id);
                     }
                 }
-                self.recheck_piece(p, out);
+                self.recheck_piece(piece_id, out);
             }
         }
         self.end_failed_tasks();

@@ -21,14 +21,17 @@ impl Mirror {
         #[cfg(test)]
         let looks = self.chunks.looks.get();
         let mut tally = Tally::default();
-        for c in self.chunks.ids() {
-            if self.agenda.unprepared.contains(c) {
-                assert!(!self.chunks.is_loaded(c), "chunk {c} is loaded but unprepared");
-                tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[c]));
+        for chunk_no in self.chunks.ids() {
+            if self.agenda.unprepared.contains(chunk_no) {
+                assert!(
+                    !self.chunks.is_loaded(chunk_no),
+                    "chunk {chunk_no} is loaded but unprepared"
+                );
+                tally.exchange(Tally::default(), self.tally_of(&self.config.chunks[chunk_no]));
                 continue;
             }
-            let given_back = !self.chunks.is_loaded(c);
-            self.load(c);
+            let given_back = !self.chunks.is_loaded(chunk_no);
+            self.load(chunk_no);
             let lists = |agenda: &Agenda| {
                 let Agenda {
                     to_make, undecided, ..
@@ -36,48 +39,59 @@ impl Mirror {
                 [to_make, undecided, &agenda.blocked].map(ChunkSet::len)
             };
             let (before, mut out) = (lists(&self.agenda), Vec::new());
-            self.advance(c, &mut out);
+            self.advance(chunk_no, &mut out);
             let idle = out.is_empty() && self.agenda.due.is_empty() && lists(&self.agenda) == before;
             assert!(
                 idle,
-                "chunk {c} has work but was not due: {out:?}, {:?}",
-                self.chunks[c]
+                "chunk {chunk_no} has work but was not due: {out:?}, {:?}",
+                self.chunks[chunk_no]
             );
-            let chunk = &self.chunks[c];
-            for (i, slot) in chunk.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
-                let change = self.change_for(c, i);
+            let chunk = &self.chunks[chunk_no];
+            for (slot_no, slot) in chunk.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
+                let change = self.change_for(chunk_no, slot_no);
                 let list = change.and_then(|change| self.agenda.changes.get(&(change, slot.disk)));
-                let listed = change.is_none() || list.is_some_and(|list| list.contains(c));
+                let listed = change.is_none() || list.is_some_and(|list| list.contains(chunk_no));
                 assert!(
                     change == slot.change && listed,
-                    "chunk {c} slot {i} needs {change:?} but is not listed for it: {chunk:?}"
+                    "chunk {chunk_no} slot {slot_no} needs {change:?} but is not listed for it: {chunk:?}"
                 );
                 let replicas = &self.disks[usize::from(slot.disk)].replicas;
-                assert!(replicas.contains(c), "chunk {c} is missing from its disk's set");
+                assert!(
+                    replicas.contains(chunk_no),
+                    "chunk {chunk_no} is missing from its disk's set"
+                );
             }
-            let compared = !self.may_compare(c) || self.compares.chunks.contains(c);
+            let compared = !self.may_compare(chunk_no) || self.compares.chunks.contains(chunk_no);
             assert!(
-                compared && (!self.has_work(c) || self.sync_queue.contains(c)),
-                "chunk {c} needs a resync but is not queued: {chunk:?}"
+                compared && (!self.has_work(chunk_no) || self.sync_queue.contains(chunk_no)),
+                "chunk {chunk_no} needs a resync but is not queued: {chunk:?}"
             );
             assert!(
-                !self.is_put_off(c) || self.agenda.put_off.contains(c),
-                "chunk {c} was refused but is not queued for a retry"
+                !self.is_put_off(chunk_no) || self.agenda.put_off.contains(chunk_no),
+                "chunk {chunk_no} was refused but is not queued for a retry"
             );
-            assert_eq!(chunk.tally(), chunk.counted, "chunk {c} has outdated counts");
+            assert_eq!(
+                chunk.tally(),
+                chunk.counted,
+                "chunk {chunk_no} has outdated counts"
+            );
             tally.exchange(Tally::default(), chunk.counted);
             if given_back {
-                self.unload(c);
+                self.unload(chunk_no);
                 assert!(
-                    !self.chunks.is_loaded(c),
-                    "chunk {c} was unloaded but is not idle"
+                    !self.chunks.is_loaded(chunk_no),
+                    "chunk {chunk_no} was unloaded but is not idle"
                 );
             }
         }
         assert_eq!(tally, self.tally);
         let mut flushing = 0;
-        for p in self.pieces.ids().filter(|&p| self.pieces.is_used(p)) {
-            let piece = &self.pieces[p];
+        for piece_id in self
+            .pieces
+            .ids()
+            .filter(|&piece_id| self.pieces.is_used(piece_id))
+        {
+            let piece = &self.pieces[piece_id];
             if piece.stage == Stage::Flushing {
                 flushing += 1;
                 assert!(

@@ -11,45 +11,50 @@ use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
-    pub(super) fn create(&mut self, c: ChunkNo, i: usize, out: &mut Vec<Effect>) {
-        if self.chunks[c].slots[i].creating {
+    pub(super) fn create(&mut self, chunk_no: ChunkNo, slot_no: usize, out: &mut Vec<Effect>) {
+        if self.chunks[chunk_no].slots[slot_no].creating {
             return;
         }
         // A chunk with waiting operations is exempt from the limit.
-        if self.agenda.creating >= CREATING_MAX && self.chunks[c].pieces == 0 {
-            self.agenda.to_make.insert(c);
+        if self.agenda.creating >= CREATING_MAX && self.chunks[chunk_no].pieces == 0 {
+            self.agenda.to_make.insert(chunk_no);
             return;
         }
-        self.chunks[c].slots[i].creating = true;
+        self.chunks[chunk_no].slots[slot_no].creating = true;
         self.agenda.creating += 1;
         // A clone may not know yet that this replica has lost its data.
-        let is_rebuilt = self.chunks[c].slots[i].state == SlotState::Rebuilding;
+        let is_rebuilt = self.chunks[chunk_no].slots[slot_no].state == SlotState::Rebuilding;
         let request = match is_rebuilt && self.config.history.has_clones {
-            true => Request::CreateInDoubt(self.chunk_ref(c, i as u8)),
-            false => Request::CreateChunk(self.chunk_ref(c, i as u8)),
+            true => Request::CreateInDoubt(self.chunk_ref(chunk_no, slot_no as u8)),
+            false => Request::CreateChunk(self.chunk_ref(chunk_no, slot_no as u8)),
         };
         let purpose = Purpose::Create {
-            chunk: c,
-            slot: i as u8,
+            chunk: chunk_no,
+            slot: slot_no as u8,
             lost: 0,
         };
-        self.send_slot(c, i as u8, purpose, request, out);
+        self.send_slot(chunk_no, slot_no as u8, purpose, request, out);
     }
 
     /// Sends the next request that initializes a `begins_lost` replica: one `GiveUp` per region, then a second
     /// `CreateChunk`, which is answered once the marks are durable. Returns false if no step is left.
     #[cold]
     pub(in crate::mirror) fn begin_lost(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
-        let Purpose::Create { chunk: c, slot, lost } = pending.purpose else {
+        let Purpose::Create {
+            chunk: chunk_no,
+            slot,
+            lost,
+        } = pending.purpose
+        else {
             return false;
         };
-        self.load(c);
-        let there = &self.chunks[c].slots[usize::from(slot)];
+        self.load(chunk_no);
+        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
         let awaited = there.creating && there.incarnation == pending.incarnation;
         if !awaited || !there.begins_lost || usize::from(lost) > REGIONS_PER_CHUNK {
             return false;
         }
-        let chunk = self.chunk_ref(c, slot);
+        let chunk = self.chunk_ref(chunk_no, slot);
         let request = match usize::from(lost) < REGIONS_PER_CHUNK {
             true => Request::GiveUp {
                 chunk,
@@ -59,35 +64,45 @@ impl Mirror {
             false => Request::CreateChunk(chunk),
         };
         let lost = lost + 1;
-        self.send_slot(c, slot, Purpose::Create { chunk: c, slot, lost }, request, out);
+        self.send_slot(
+            chunk_no,
+            slot,
+            Purpose::Create {
+                chunk: chunk_no,
+                slot,
+                lost,
+            },
+            request,
+            out,
+        );
         true
     }
 
     /// Guards a replica of a coded volume before it is rebuilt, since it may lose records that were shed. Returns whether it does.
     pub(in crate::mirror) fn guard_rebuilt(&mut self, pending: &Pending, out: &mut Vec<Effect>) -> bool {
         let Purpose::Create {
-            chunk: c,
+            chunk: chunk_no,
             slot,
             lost: 0,
         } = pending.purpose
         else {
             return false;
         };
-        let there = &self.chunks[c].slots[usize::from(slot)];
+        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
         let is_needed = self.coding.is_on
             && there.creating
             && there.incarnation == pending.incarnation
             && there.state == SlotState::Rebuilding;
         if is_needed {
             let request = Request::Guard {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 config: self.config.config,
             };
             self.send_slot(
-                c,
+                chunk_no,
                 slot,
                 Purpose::Create {
-                    chunk: c,
+                    chunk: chunk_no,
                     slot,
                     lost: u8::MAX,
                 },
@@ -101,15 +116,15 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn created(
         &mut self,
-        c: ChunkNo,
+        chunk_no: ChunkNo,
         slot: u8,
         incarnation: u32,
         done: bool,
         full: bool,
     ) {
         self.agenda.creating -= 1;
-        self.load(c);
-        let chunk = &mut self.chunks[c];
+        self.load(chunk_no);
+        let chunk = &mut self.chunks[chunk_no];
         let there = &mut chunk.slots[usize::from(slot)];
         if !there.used || there.incarnation != incarnation || !there.creating {
             return;
@@ -131,6 +146,6 @@ impl Mirror {
         } else if self.disks[usize::from(there.disk)].sealed {
             there.lost = ReplicaFault::Data;
         }
-        self.refresh(c);
+        self.refresh(chunk_no);
     }
 }

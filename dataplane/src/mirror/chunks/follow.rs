@@ -19,13 +19,17 @@ impl Mirror {
         let there = self.chunks.len() as u32;
         let changed: Vec<u32> = config.chunks.differences(&self.config.chunks).collect();
         self.follow_stamp(&config, !changed.is_empty(), out);
-        for c in changed.into_iter().take_while(|&c| c < there).map(ChunkNo) {
-            if let Some(slots) = config.chunks.get(c.to_usize()) {
-                if self.records_only(c, slots) {
+        for chunk_no in changed
+            .into_iter()
+            .take_while(|&chunk_no| chunk_no < there)
+            .map(ChunkNo)
+        {
+            if let Some(slots) = config.chunks.get(chunk_no.to_usize()) {
+                if self.records_only(chunk_no, slots) {
                     continue;
                 }
-                self.load(c);
-                self.take_slots(c, slots, out);
+                self.load(chunk_no);
+                self.take_slots(chunk_no, slots, out);
             }
         }
         if self.flushes.has_lost() {
@@ -41,11 +45,11 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    fn take_slots(&mut self, c: ChunkNo, slots: &[crate::config::Slot], out: &mut Vec<Effect>) {
-        let there = self.chunks[c].slots.iter();
+    fn take_slots(&mut self, chunk_no: ChunkNo, slots: &[crate::config::Slot], out: &mut Vec<Effect>) {
+        let there = self.chunks[chunk_no].slots.iter();
         let forgot = there.filter(|slot| slot.used && slot.lost_unflushed);
         let mut unflushed = forgot.map(|slot| slot.last_write).max().unwrap_or(0);
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         if self.reported_loss.is_some() && !chunk.served {
             // The lost writes may be those of an earlier owner whose guest is still running.
             let mut away = chunk
@@ -60,24 +64,24 @@ impl Mirror {
         let mut new = Vec::new();
         for slot in slots.iter().take(SLOTS_MAX) {
             let disk = self.disks.place(slot.disk);
-            let at = self.chunks[c]
+            let at = self.chunks[chunk_no]
                 .slots
                 .iter()
                 .position(|there| there.used && there.disk == disk && there.incarnation == slot.incarnation);
             match at {
-                Some(i) => {
-                    kept |= 1 << i;
-                    self.take_state(c, i, slot);
+                Some(slot_no) => {
+                    kept |= 1 << slot_no;
+                    self.take_state(chunk_no, slot_no, slot);
                 }
                 None => new.push((disk, slot)),
             }
         }
         let mut not_before = 0;
-        for i in 0..SLOTS_MAX {
-            let there = self.chunks[c].slots[i];
-            if there.used && kept >> i & 1 == 0 {
+        for slot_no in 0..SLOTS_MAX {
+            let there = self.chunks[chunk_no].slots[slot_no];
+            if there.used && kept >> slot_no & 1 == 0 {
                 let had_to_move = there.lost.elsewhere() || there.not_before > self.now;
-                if had_to_move && (self.chunks[c].unsettled != 0 || self.is_making_room()) {
+                if had_to_move && (self.chunks[chunk_no].unsettled != 0 || self.is_making_room()) {
                     not_before = self.now + SETTLING_MS;
                 }
                 // The disk's node frees a copy that the control state keeps, once its successor is in sync.
@@ -85,54 +89,54 @@ impl Mirror {
                 if there.present && is_kept {
                     self.disks[usize::from(there.disk)]
                         .unassigned
-                        .insert((c, there.incarnation));
+                        .insert((chunk_no, there.incarnation));
                 } else if there.present && self.disks[usize::from(there.disk)].sealed {
-                    let request = Request::DropChunk(self.chunk_ref(c, i as u8));
-                    self.send_slot(c, i as u8, Purpose::Drop, request, out);
+                    let request = Request::DropChunk(self.chunk_ref(chunk_no, slot_no as u8));
+                    self.send_slot(chunk_no, slot_no as u8, Purpose::Drop, request, out);
                 }
-                self.set_change(c, i, None);
-                self.chunks[c].slots[i].used = false;
-                self.fail_tasks(c);
-                self.refresh(c);
-                let mut left = self.chunks[c].slots.iter();
+                self.set_change(chunk_no, slot_no, None);
+                self.chunks[chunk_no].slots[slot_no].used = false;
+                self.fail_tasks(chunk_no);
+                self.refresh(chunk_no);
+                let mut left = self.chunks[chunk_no].slots.iter();
                 if !left.any(|slot| slot.used && slot.disk == there.disk) {
-                    self.disks[usize::from(there.disk)].replicas.remove(c);
+                    self.disks[usize::from(there.disk)].replicas.remove(chunk_no);
                 }
-                self.chunks[c].slots[i] = Slot::default();
-                self.forget_slot(c, i);
+                self.chunks[chunk_no].slots[slot_no] = Slot::default();
+                self.forget_slot(chunk_no, slot_no);
             }
         }
         for (disk, slot) in new {
-            let Some(i) = self.chunks[c].slots.iter().position(|there| !there.used) else {
+            let Some(slot_no) = self.chunks[chunk_no].slots.iter().position(|there| !there.used) else {
                 continue;
             };
             if slot.lost {
                 // Everything that was acknowledged for the chunk is gone. The operator accepted that.
                 self.flushes.lose(unflushed);
-                self.note_records(c, u64::MAX);
+                self.note_records(chunk_no, u64::MAX);
             }
-            if slot.lost && std::mem::take(&mut self.chunks[c].served) {
-                for p in self.pieces.ids() {
-                    let piece = &mut self.pieces[p];
+            if slot.lost && std::mem::take(&mut self.chunks[chunk_no].served) {
+                for piece_id in self.pieces.ids() {
+                    let piece = &mut self.pieces[piece_id];
                     // The replicas that could confirm these reads are gone, too.
-                    piece.again |= piece.chunk == c && piece.stage == Stage::Confirming;
+                    piece.again |= piece.chunk == chunk_no && piece.stage == Stage::Confirming;
                 }
             }
-            self.disks[usize::from(disk)].replicas.insert(c);
-            self.chunks[c].slots[i] = Slot {
+            self.disks[usize::from(disk)].replicas.insert(chunk_no);
+            self.chunks[chunk_no].slots[slot_no] = Slot {
                 not_before,
                 present: self.disks[usize::from(disk)]
                     .unassigned
-                    .remove(&(c, slot.incarnation))
+                    .remove(&(chunk_no, slot.incarnation))
                     && slot.past.is_old,
                 ..Slot::of(slot, disk)
             };
         }
-        self.refresh(c);
+        self.refresh(chunk_no);
     }
 
-    fn take_state(&mut self, c: ChunkNo, i: usize, new: &crate::config::Slot) {
-        let slot = &mut self.chunks[c].slots[i];
+    fn take_state(&mut self, chunk_no: ChunkNo, slot_no: usize, new: &crate::config::Slot) {
+        let slot = &mut self.chunks[chunk_no].slots[slot_no];
         let old = slot.state;
         slot.recorded = new.boot;
         slot.state = new.state;

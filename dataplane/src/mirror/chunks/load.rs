@@ -23,36 +23,36 @@ const LOADED_PART: u32 = 64;
 impl Mirror {
     /// Loads the chunk if necessary. Call this before using or changing a chunk.
     #[inline]
-    pub(in crate::mirror) fn load(&mut self, c: ChunkNo) {
-        if !self.chunks.is_loaded(c) {
-            self.make(c);
+    pub(in crate::mirror) fn load(&mut self, chunk_no: ChunkNo) {
+        if !self.chunks.is_loaded(chunk_no) {
+            self.make(chunk_no);
         }
     }
 
     /// Loads the chunks with a replica on a disk that is about to change. Before the volume is served
     /// unprepared chunks do not depend on the disk's state and stay as they are.
-    pub(in crate::mirror) fn load_all_on(&mut self, d: u16) {
+    pub(in crate::mirror) fn load_all_on(&mut self, disk_no: u16) {
         if !self.is_active() {
             return;
         }
         let mut from = ChunkNo::FIRST;
-        while let Some(c) = self.next_on(d, from) {
-            if self.reported_loss.is_some() || !self.agenda.unprepared.contains(c) {
-                self.load(c);
+        while let Some(chunk_no) = self.next_on(disk_no, from) {
+            if self.reported_loss.is_some() || !self.agenda.unprepared.contains(chunk_no) {
+                self.load(chunk_no);
             }
-            from = c.next();
+            from = chunk_no.next();
         }
     }
 
     #[cold]
-    fn make(&mut self, c: ChunkNo) {
-        let unprepared = self.agenda.unprepared.remove(c);
-        let list = &self.config.chunks[c];
+    fn make(&mut self, chunk_no: ChunkNo) {
+        let unprepared = self.agenda.unprepared.remove(chunk_no);
+        let list = &self.config.chunks[chunk_no];
         let mut chunk = Chunk {
             ready: !unprepared,
             served: !unprepared,
             intact: if unprepared { 0 } else { !0 },
-            compare: if !unprepared && self.compares.chunks.contains(c) {
+            compare: if !unprepared && self.compares.chunks.contains(chunk_no) {
                 !0
             } else {
                 0
@@ -60,11 +60,11 @@ impl Mirror {
             ..Chunk::default()
         };
         for (slot, committed) in chunk.slots.iter_mut().zip(list) {
-            let d = self.disks.known(committed.disk);
-            let disk = &self.disks[usize::from(d)];
-            *slot = Slot::of(committed, d);
+            let disk_no = self.disks.known(committed.disk);
+            let disk = &self.disks[usize::from(disk_no)];
+            *slot = Slot::of(committed, disk_no);
             if unprepared && disk.sealed {
-                disk.found.tell(c, slot);
+                disk.found.tell(chunk_no, slot);
             }
             if !unprepared && slot.state == SlotState::InSync {
                 (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
@@ -72,7 +72,7 @@ impl Mirror {
                 slot.change = (slot.recorded != disk.boot).then_some(ChangeKind::Renew);
             }
         }
-        chunk.derive(|d| self.disks[usize::from(d)].sealed);
+        chunk.derive(|disk_no| self.disks[usize::from(disk_no)].sealed);
         // These are the counts that the chunk had while it was not loaded.
         let in_sync = chunk.in_sync;
         let readable = if unprepared && self.reported_loss.is_some() {
@@ -80,41 +80,41 @@ impl Mirror {
         } else {
             chunk.readable()
         };
-        for (i, slot) in chunk.slots.iter_mut().enumerate() {
-            slot.counted = in_sync >> i & 1 != 0;
+        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
+            slot.counted = in_sync >> slot_no & 1 != 0;
             slot.faulty = slot.counted && unprepared;
-            slot.alone = slot.counted && readable & !(1 << i) == 0;
+            slot.alone = slot.counted && readable & !(1 << slot_no) == 0;
         }
         chunk.counted = if unprepared {
             self.tally_of(list)
         } else {
             chunk.tally()
         };
-        self.chunks.load(c, chunk);
+        self.chunks.load(chunk_no, chunk);
         if unprepared {
-            self.recount(c);
-            self.touch(c);
+            self.recount(chunk_no);
+            self.touch(chunk_no);
         }
     }
 
     /// Drops the chunk from memory if it is idle.
-    pub(super) fn unload(&mut self, c: ChunkNo) {
-        if !self.is_idle(c) {
+    pub(super) fn unload(&mut self, chunk_no: ChunkNo) {
+        if !self.is_idle(chunk_no) {
             return;
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         if chunk.compare == 0 {
-            self.compares.chunks.remove(c);
+            self.compares.chunks.remove(chunk_no);
         } else {
-            self.compares.chunks.insert(c);
+            self.compares.chunks.insert(chunk_no);
         }
-        self.sync_queue.remove(c);
-        self.chunks.unload(c);
+        self.sync_queue.remove(chunk_no);
+        self.chunks.unload(chunk_no);
     }
 
     /// Whether the chunk can be dropped without losing anything.
-    fn is_idle(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
+    fn is_idle(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
         let regions = chunk.unsettled
             | chunk.busy()
             | chunk.check
@@ -154,29 +154,31 @@ impl Mirror {
             return;
         }
         for _ in 0..(self.chunks.loaded() / LOADED_PART).max(LOADED_MIN) {
-            let Some(c) = self.chunks.next_loaded() else { break };
-            if !self.agenda.due.contains(c) {
-                self.unload(c);
+            let Some(chunk_no) = self.chunks.next_loaded() else {
+                break;
+            };
+            if !self.agenda.due.contains(chunk_no) {
+                self.unload(chunk_no);
             }
         }
     }
 
     /// Follows a configuration that only records boots for an idle chunk, without loading it. Returns false
     /// if the chunk has to be loaded.
-    pub(super) fn records_only(&mut self, c: ChunkNo, new: &[Committed]) -> bool {
-        let old = &self.config.chunks[c];
+    pub(super) fn records_only(&mut self, chunk_no: ChunkNo, new: &[Committed]) -> bool {
+        let old = &self.config.chunks[chunk_no];
         let but_boots = |slot: &Committed| (slot.disk, slot.state, slot.incarnation, slot.lost);
         let same = old.iter().map(but_boots).eq(new.iter().map(but_boots));
-        if !same || self.chunks.is_loaded(c) || self.agenda.unprepared.contains(c) {
+        if !same || self.chunks.is_loaded(chunk_no) || self.agenda.unprepared.contains(chunk_no) {
             return false;
         }
         for slot in new.iter().filter(|slot| slot.state == SlotState::InSync) {
-            let d = self.disks.known(slot.disk);
-            let (key, changes) = ((ChangeKind::Renew, d), &mut self.agenda.changes);
-            if slot.boot != self.disks[usize::from(d)].boot {
-                changes.entry(key).or_default().insert(c);
+            let disk_no = self.disks.known(slot.disk);
+            let (key, changes) = ((ChangeKind::Renew, disk_no), &mut self.agenda.changes);
+            if slot.boot != self.disks[usize::from(disk_no)].boot {
+                changes.entry(key).or_default().insert(chunk_no);
             } else if let Some(list) = changes.get_mut(&key) {
-                list.remove(c);
+                list.remove(chunk_no);
                 if list.is_empty() {
                     changes.remove(&key);
                 }
@@ -186,12 +188,12 @@ impl Mirror {
     }
 
     /// Whether the chunk is unloaded and the configuration already contains the proposed `MarkInSync`.
-    pub(super) fn is_recorded(&self, c: ChunkNo, change: &Change) -> bool {
+    pub(super) fn is_recorded(&self, chunk_no: ChunkNo, change: &Change) -> bool {
         let Change::MarkInSync { disk, boot, .. } = change else {
             return false;
         };
-        let mut list = self.config.chunks[c].iter();
-        !self.chunks.is_loaded(c)
+        let mut list = self.config.chunks[chunk_no].iter();
+        !self.chunks.is_loaded(chunk_no)
             && list.any(|slot| (slot.disk, slot.state, slot.boot) == (*disk, SlotState::InSync, *boot))
     }
 
@@ -203,20 +205,20 @@ impl Mirror {
         for number in 0..chunks.numbers() {
             let list = chunks.list(number);
             let mut disks = [0; SLOTS_MAX];
-            for (d, slot) in disks.iter_mut().zip(list) {
-                *d = self.disks.place(slot.disk);
+            for (disk_no, slot) in disks.iter_mut().zip(list) {
+                *disk_no = self.disks.place(slot.disk);
             }
             rows.push((disks, self.tally_of(list)));
         }
-        for c in self.chunks.ids().skip(from) {
-            let number = chunks.number(c.to_usize());
+        for chunk_no in self.chunks.ids().skip(from) {
+            let number = chunks.number(chunk_no.to_usize());
             let (disks, tally) = &rows[number as usize];
-            self.agenda.unprepared.insert(c);
+            self.agenda.unprepared.insert(chunk_no);
             self.tally.exchange(Tally::default(), *tally);
             let mut away = false;
-            for (&d, slot) in disks.iter().zip(chunks.list(number)) {
-                let disk = &mut self.disks[usize::from(d)];
-                disk.replicas.insert(c);
+            for (&disk_no, slot) in disks.iter().zip(chunks.list(number)) {
+                let disk = &mut self.disks[usize::from(disk_no)];
+                disk.replicas.insert(chunk_no);
                 let in_sync = u32::from(slot.state == SlotState::InSync);
                 disk.counted += in_sync;
                 disk.faulty += in_sync;
@@ -224,7 +226,7 @@ impl Mirror {
                 away |= !disk.sealed;
             }
             if away && self.reported_loss.is_some() {
-                self.load(c);
+                self.load(chunk_no);
             }
         }
     }

@@ -80,20 +80,25 @@ impl Mirror {
         } else {
             CHANGE_MAX
         };
-        let mut chunks: Vec<u32> = list.iter().take(limit).map(|c| c.0).collect();
+        let mut chunks: Vec<u32> = list.iter().take(limit).map(|chunk_no| chunk_no.0).collect();
         if change == ChangeKind::First
             && let Some(others) = self.agenda.changes.get(&(ChangeKind::Record, disk))
         {
-            chunks.extend(others.iter().take(limit - chunks.len()).map(|c| c.0));
+            chunks.extend(
+                others
+                    .iter()
+                    .take(limit - chunks.len())
+                    .map(|chunk_no| chunk_no.0),
+            );
             chunks.sort_unstable();
         }
         if change == ChangeKind::Promote {
-            for c in chunks.iter().copied().map(ChunkNo) {
-                let slots = self.chunks[c].slots.iter_mut();
+            for chunk_no in chunks.iter().copied().map(ChunkNo) {
+                let slots = self.chunks[chunk_no].slots.iter_mut();
                 for slot in slots.filter(|slot| slot.disk == disk && slot.change == Some(change)) {
                     slot.pending = true;
                 }
-                self.refresh(c);
+                self.refresh(chunk_no);
             }
         }
         let state = &self.disks[usize::from(disk)];
@@ -132,9 +137,9 @@ impl Mirror {
     }
 
     /// The proposal that the replica in the slot needs. `propose` decides whether the current phase allows it.
-    pub(super) fn change_for(&self, c: ChunkNo, i: usize) -> Option<ChangeKind> {
-        let chunk = &self.chunks[c];
-        let slot = &chunk.slots[i];
+    pub(super) fn change_for(&self, chunk_no: ChunkNo, slot_no: usize) -> Option<ChangeKind> {
+        let chunk = &self.chunks[chunk_no];
+        let slot = &chunk.slots[slot_no];
         if !slot.used || slot.pending || slot.refused {
             return None;
         }
@@ -142,7 +147,7 @@ impl Mirror {
         let trusted = chunk.readable();
         let no_space = slot.lost.elsewhere();
         match slot.state {
-            _ if self.lacks_old_copy(c, i) => Some(ChangeKind::Missing),
+            _ if self.lacks_old_copy(chunk_no, slot_no) => Some(ChangeKind::Missing),
             SlotState::InSync if slot.lost != ReplicaFault::No => {
                 (trusted != 0 && !chunk.awaits(slot)).then_some(ChangeKind::Stale { no_space })
             }
@@ -163,7 +168,7 @@ impl Mirror {
             SlotState::Rebuilding => {
                 let flushed = slot.flush_want.is_some_and(|want| disk.flushed_to >= want)
                     || planted::on(Bug::PromoteWithoutFlush);
-                (chunk.is_complete(i) && flushed).then_some(ChangeKind::Promote)
+                (chunk.is_complete(slot_no) && flushed).then_some(ChangeKind::Promote)
             }
             SlotState::Stale => (disk.sealed && chunk.ready && trusted != 0 && self.now >= slot.not_before)
                 .then_some(ChangeKind::Rebuild),
@@ -171,24 +176,24 @@ impl Mirror {
     }
 
     /// Flushes a fully copied replica, which is a precondition of its promotion.
-    pub(super) fn see_to_flush(&mut self, c: ChunkNo, i: usize, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c];
-        let slot = &chunk.slots[i];
-        if !chunk.is_complete(i) || slot.pending || slot.refused {
+    pub(super) fn see_to_flush(&mut self, chunk_no: ChunkNo, slot_no: usize, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[chunk_no];
+        let slot = &chunk.slots[slot_no];
+        if !chunk.is_complete(slot_no) || slot.pending || slot.refused {
             return;
         }
-        let d = usize::from(slot.disk);
+        let disk_no = usize::from(slot.disk);
         let want = match slot.flush_want {
             Some(want) => want,
             None => {
                 let want = self.flushes.seq();
-                self.chunks[c].slots[i].flush_want = Some(want);
-                self.flush_disk(d, out);
+                self.chunks[chunk_no].slots[slot_no].flush_want = Some(want);
+                self.flush_disk(disk_no, out);
                 want
             }
         };
-        if self.disks[d].flushed_to < want {
-            self.disks[d].unflushed.insert(c);
+        if self.disks[disk_no].flushed_to < want {
+            self.disks[disk_no].unflushed.insert(chunk_no);
         }
     }
 
@@ -218,15 +223,15 @@ impl Mirror {
             | Change::MarkInSync { disk, chunks, .. } => (*disk, chunks),
         };
         let disk = self.disks.place(uuid);
-        for c in chunks.iter().copied().map(ChunkNo) {
-            if c.to_usize() >= self.chunks.len() {
+        for chunk_no in chunks.iter().copied().map(ChunkNo) {
+            if chunk_no.to_usize() >= self.chunks.len() {
                 continue;
             }
-            if self.is_recorded(c, &proposal.change) {
+            if self.is_recorded(chunk_no, &proposal.change) {
                 continue;
             }
-            self.load(c);
-            let chunk = &mut self.chunks[c];
+            self.load(chunk_no);
+            let chunk = &mut self.chunks[chunk_no];
             for slot in chunk
                 .slots
                 .iter_mut()
@@ -253,7 +258,7 @@ impl Mirror {
                     slot.flush_want = None;
                 }
             }
-            self.refresh(c);
+            self.refresh(chunk_no);
         }
         self.agenda.changed = true;
     }

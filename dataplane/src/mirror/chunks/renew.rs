@@ -82,10 +82,10 @@ impl Mirror {
         let now = self.now;
         // Time spent waiting for the switch does not count towards timeouts.
         self.ops.iter_mut().for_each(|op| op.progress = now);
-        for d in 0..self.disks.len() {
-            self.disks[d].resealing = self.disks[d].sealed;
-            if self.disks[d].sealed {
-                self.seal(d, out);
+        for disk_no in 0..self.disks.len() {
+            self.disks[disk_no].resealing = self.disks[disk_no].sealed;
+            if self.disks[disk_no].sealed {
+                self.seal(disk_no, out);
             }
         }
     }
@@ -126,7 +126,7 @@ impl Mirror {
         let mut kept = VecDeque::new();
         for (id, request) in std::mem::take(&mut self.versions.held) {
             let disk = usize::from(self.requests.named(id).disk);
-            if of.is_none_or(|d| d == disk) {
+            if of.is_none_or(|disk_no| disk_no == disk) {
                 self.disks[disk].held -= 1;
                 self.unsent(id, out);
             } else {

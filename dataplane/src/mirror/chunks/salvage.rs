@@ -14,23 +14,23 @@ use crate::replica::{ExtentDigest, ExtentImage, Request};
 impl Mirror {
     /// Whether a chunk has old data that nobody has agreed to.
     #[inline]
-    pub(in crate::mirror) fn is_withheld(&self, c: ChunkNo) -> bool {
+    pub(in crate::mirror) fn is_withheld(&self, chunk_no: ChunkNo) -> bool {
         self.config
             .salvage
             .as_ref()
-            .is_some_and(|salvage| salvage.withholds(c.0) && !planted::on(Bug::WithheldServed))
+            .is_some_and(|salvage| salvage.withholds(chunk_no.0) && !planted::on(Bug::WithheldServed))
     }
 
-    pub(in crate::mirror) fn is_uncovered(&self, c: ChunkNo) -> bool {
+    pub(in crate::mirror) fn is_uncovered(&self, chunk_no: ChunkNo) -> bool {
         self.config
             .salvage
             .as_ref()
-            .is_some_and(|salvage| salvage.uncovered.contains(&c.0))
+            .is_some_and(|salvage| salvage.uncovered.contains(&chunk_no.0))
     }
 
     /// What applies to the volume or base that a piece reads.
-    pub(in crate::mirror) fn salvage_of(&self, p: PieceId) -> Option<&Salvage> {
-        match self.pieces[p].base() {
+    pub(in crate::mirror) fn salvage_of(&self, piece_id: PieceId) -> Option<&Salvage> {
+        match self.pieces[piece_id].base() {
             None => self.config.salvage.as_deref(),
             Some(base) => self.bases.get(base)?.salvage.as_deref(),
         }
@@ -38,47 +38,47 @@ impl Mirror {
 
     /// Whether blocks that a mirror has lost are looked for in its stripes. If they are not there, they are errors and no zeros.
     #[cold]
-    pub(in crate::mirror) fn seeks_in_stripes(&mut self, p: PieceId, lost: BlockMask) -> bool {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn seeks_in_stripes(&mut self, piece_id: PieceId, lost: BlockMask) -> bool {
+        let piece = &self.pieces[piece_id];
         let seeks = piece.level.is_multiple_of(2)
             && self
-                .salvage_of(p)
+                .salvage_of(piece_id)
                 .is_some_and(|salvage| salvage.uncovered.contains(&piece.chunk.0))
-            && self.group_beneath(p).is_some();
-        self.pieces[p].sought |= if seeks { lost } else { 0 };
+            && self.group_beneath(piece_id).is_some();
+        self.pieces[piece_id].sought |= if seeks { lost } else { 0 };
         seeks
     }
 
     /// Whether the stripes lack a block or an edge that was sought there.
-    pub(in crate::mirror) fn has_sought_in_vain(&self, p: PieceId, absent: BlockMask) -> bool {
-        self.pieces[p].sought & absent != 0 && self.pieces[p].level % 2 == 1
+    pub(in crate::mirror) fn has_sought_in_vain(&self, piece_id: PieceId, absent: BlockMask) -> bool {
+        self.pieces[piece_id].sought & absent != 0 && self.pieces[piece_id].level % 2 == 1
     }
 
     /// Whether the control state counts on an old copy that its disk does not have. It must learn that before the replica is
     /// created again, or it would take the holes of an unfinished rebuild for zeros.
-    pub(in crate::mirror) fn lacks_old_copy(&self, c: ChunkNo, i: usize) -> bool {
-        let slot = &self.chunks[c].slots[i];
+    pub(in crate::mirror) fn lacks_old_copy(&self, chunk_no: ChunkNo, slot_no: usize) -> bool {
+        let slot = &self.chunks[chunk_no].slots[slot_no];
         slot.past.is_old && !slot.present && self.disks[usize::from(slot.disk)].sealed
     }
 
     /// Hides from a task's plans the records above epoch zero that only an old copy has. They are removed last and oldest first, or a
     /// salvage after an interrupted resync would show the data beneath them.
-    pub(in crate::mirror) fn defer_leftovers(&mut self, t: TaskId) {
-        let task = &mut self.tasks[t];
+    pub(in crate::mirror) fn defer_leftovers(&mut self, task_id: TaskId) {
+        let task = &mut self.tasks[task_id];
         if task.epoch == Version::ZERO {
             return;
         }
         let chunk = &self.chunks[task.chunk];
         let behind = slots(task.members & !task.in_sync & !chunk.equal(task.region));
         for slot in behind.filter(|&slot| chunk.slots[usize::from(slot)].past.is_old) {
-            for e in 0..EXTENTS_PER_REGION {
+            for extent_no in 0..EXTENTS_PER_REGION {
                 let mut in_sync = slots(task.in_sync).flat_map(|other| &task.digests[usize::from(other)]);
-                if in_sync.all(|digest| digest[e] == ExtentDigest::default())
+                if in_sync.all(|digest| digest[extent_no] == ExtentDigest::default())
                     && let Some(digest) = &mut task.digests[usize::from(slot)]
-                    && digest[e].image.version != Version::ZERO
+                    && digest[extent_no].image.version != Version::ZERO
                 {
-                    digest[e] = ExtentDigest::default();
-                    let leftover = (task.epoch, slot, e as u8);
+                    digest[extent_no] = ExtentDigest::default();
+                    let leftover = (task.epoch, slot, extent_no as u8);
                     if !task.leftovers.contains(&leftover) {
                         task.leftovers.push(leftover);
                     }
@@ -88,16 +88,19 @@ impl Mirror {
     }
 
     /// Starts to remove the leftovers of the oldest epoch. Returns false if there are none.
-    pub(in crate::mirror) fn remove_leftovers(&mut self, t: TaskId, out: &mut Vec<Effect>) -> bool {
-        let Some(&(oldest, ..)) = self.tasks[t].leftovers.last() else {
+    pub(in crate::mirror) fn remove_leftovers(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
+        let Some(&(oldest, ..)) = self.tasks[task_id].leftovers.last() else {
             return false;
         };
-        self.tasks[t].stage = Stage::Clearing;
-        while let Some((epoch, slot, e)) = self.tasks[t].leftovers.pop_if(|(epoch, ..)| *epoch == oldest) {
-            let task = &self.tasks[t];
+        self.tasks[task_id].stage = Stage::Clearing;
+        while let Some((epoch, slot, extent_no)) = self.tasks[task_id]
+            .leftovers
+            .pop_if(|(epoch, ..)| *epoch == oldest)
+        {
+            let task = &self.tasks[task_id];
             let request = Request::Install {
                 chunk: self.chunk_ref(task.chunk, slot),
-                extent: task.extent(e.into()),
+                extent: task.extent(extent_no.into()),
                 epoch,
                 ordered: true,
                 bad: 0,
@@ -105,14 +108,14 @@ impl Mirror {
                 write: 0,
                 data: Payload::NONE,
             };
-            self.send_step(t, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { slot }, slot, request, out);
         }
         true
     }
 
     /// Whether a torn block of a chunk may be a torn copy. That has zeros where no guest has written any, so it is not adopted.
-    pub(in crate::mirror) fn may_have_torn_copies(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
+    pub(in crate::mirror) fn may_have_torn_copies(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
         slots(chunk.in_sync).all(|slot| chunk.slots[usize::from(slot)].past.is_begun)
     }
 }

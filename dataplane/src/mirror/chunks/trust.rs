@@ -23,17 +23,17 @@ use crate::planted::{self, Bug};
 
 impl Mirror {
     /// Decides which lost replicas are trusted again.
-    pub(super) fn accept(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
-        let fresh = self.is_fresh(c);
-        if self.has_awaited_returned(c) {
-            self.lose_slots(c, self.chunks[c].readable(), ReplicaFault::Disk);
+    pub(super) fn accept(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
+        let fresh = self.is_fresh(chunk_no);
+        if self.has_awaited_returned(chunk_no) {
+            self.lose_slots(chunk_no, self.chunks[chunk_no].readable(), ReplicaFault::Disk);
         }
-        let chunk = &mut self.chunks[c];
+        let chunk = &mut self.chunks[chunk_no];
         let trusted = chunk.in_sync & !chunk.lost;
         let (mut back, mut kept, mut silent, mut clean) = (0u8, 0u8, 0u8, 0u8);
         let mut changed = false;
-        for (i, slot) in chunk.slots.iter_mut().enumerate() {
-            let bit = 1u8 << i;
+        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
+            let bit = 1u8 << slot_no;
             // No write is acknowledged before a faulty replica is dropped, so it can serve again if no better one is
             // left.
             let last = trusted == 0 && (slot.present || !self.disks[usize::from(slot.disk)].sealed);
@@ -60,7 +60,7 @@ impl Mirror {
                     // The chunks of a proposal are sorted.
                     Change::MarkStale {
                         disk: uuid, chunks, ..
-                    } => *uuid == disk.uuid && chunks.binary_search(&c.0).is_ok(),
+                    } => *uuid == disk.uuid && chunks.binary_search(&chunk_no.0).is_ok(),
                     _ => false,
                 });
             let same = slot.boot == disk.boot || planted::on(Bug::OldBootIsSame);
@@ -86,7 +86,7 @@ impl Mirror {
             let all = silent == 0 || planted::on(Bug::SkipSeal);
             // Do not continue with only replicas that may have lost data while a better one may still return.
             if all || kept & clean != 0 && waited {
-                self.agenda.undecided.remove(c);
+                self.agenda.undecided.remove(chunk_no);
                 let sure = if kept == 0 { back } else { kept };
                 let (chosen, power_lost) = match sure & clean {
                     // A replica that lost power still has its flushed data.
@@ -94,25 +94,25 @@ impl Mirror {
                     sound => (sound, kept == 0),
                 };
                 // A replica whose promotion is undecided has everything, and may be in sync by now.
-                if !power_lost || self.chunks[c].pending == 0 {
-                    self.choose(c, chosen, back, power_lost, out);
+                if !power_lost || self.chunks[chunk_no].pending == 0 {
+                    self.choose(chunk_no, chosen, back, power_lost, out);
                     changed = true;
                 }
             } else if !waited {
-                self.agenda.undecided.insert(c);
+                self.agenda.undecided.insert(chunk_no);
             }
         }
         if changed {
-            self.refresh(c);
+            self.refresh(chunk_no);
         }
     }
 
     /// Whether a replica that was waited for has returned in another boot, so that it can neither rejoin the trusted
     /// replicas nor be dropped. One that may have lost data counts only once the disks of all others are there, too.
-    fn has_awaited_returned(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
-        let with_disk = |i: u8| {
-            let slot = &chunk.slots[usize::from(i)];
+    fn has_awaited_returned(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
+        let with_disk = |slot_no: u8| {
+            let slot = &chunk.slots[usize::from(slot_no)];
             (slot, &self.disks[usize::from(slot.disk)])
         };
         let in_sync = || slots(chunk.in_sync).map(with_disk);
@@ -145,21 +145,21 @@ impl Mirror {
     /// Trusts the `chosen` subset of the returned replicas (`back`), for a chunk that has no trusted replica.
     pub(super) fn choose(
         &mut self,
-        c: ChunkNo,
+        chunk_no: ChunkNo,
         chosen: u8,
         back: u8,
         power_lost: bool,
         out: &mut Vec<Effect>,
     ) {
-        let served = self.chunks[c].served;
-        let fresh = self.is_fresh(c);
+        let served = self.chunks[chunk_no].served;
+        let fresh = self.is_fresh(chunk_no);
         let mut unflushed = false;
         let mut same = true;
-        for i in 0..SLOTS_MAX {
-            let slot = &mut self.chunks[c].slots[i];
+        for slot_no in 0..SLOTS_MAX {
+            let slot = &mut self.chunks[chunk_no].slots[slot_no];
             // A replica that is not chosen may lack acknowledged writes of an earlier owner, until it is trusted.
-            slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> i & 1 == 0;
-            if back >> i & 1 == 0 {
+            slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> slot_no & 1 == 0;
+            if back >> slot_no & 1 == 0 {
                 continue;
             }
             let disk = &self.disks[usize::from(slot.disk)];
@@ -170,7 +170,7 @@ impl Mirror {
                 disk.lost_unflushed
             };
             unflushed |= forgot && !planted::on(Bug::OldBootIsSame);
-            if chosen >> i & 1 == 0 {
+            if chosen >> slot_no & 1 == 0 {
                 // The replica must become stale. If the control state drops the chosen ones instead, it is evaluated
                 // again.
                 slot.lost = ReplicaFault::Doubted;
@@ -182,7 +182,7 @@ impl Mirror {
             same &= slot.boot == disk.boot;
             (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
-        let chunk = &mut self.chunks[c];
+        let chunk = &mut self.chunks[chunk_no];
         // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
         if power_lost && unflushed && (served || self.reported_loss == Some(false)) {
             return self.end(Phase::Failed, out);
@@ -202,23 +202,23 @@ impl Mirror {
             chunk.compare = !0;
         }
         let has_pieces = chunk.pieces > 0;
-        for p in self.pieces.ids().take_while(|_| has_pieces) {
-            let piece = &mut self.pieces[p];
+        for piece_id in self.pieces.ids().take_while(|_| has_pieces) {
+            let piece = &mut self.pieces[piece_id];
             let holds = !matches!(piece.stage, Stage::Waiting | Stage::Ready | Stage::Ended);
-            if self.pieces.is_used(p) && self.pieces[p].chunk == c && holds {
-                let piece = &mut self.pieces[p];
+            if self.pieces.is_used(piece_id) && self.pieces[piece_id].chunk == chunk_no && holds {
+                let piece = &mut self.pieces[piece_id];
                 if piece.stage == Stage::Flushing {
-                    self.flushes.remove_piece(p);
-                    self.unwritten(p);
+                    self.flushes.remove_piece(piece_id);
+                    self.unwritten(piece_id);
                 }
-                self.pieces[p].again = true;
+                self.pieces[piece_id].again = true;
             }
         }
         self.agenda.changed = true;
     }
 
-    pub(super) fn is_fresh(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
+    pub(super) fn is_fresh(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
         !chunk.served
             && chunk.slots.iter().any(|slot| {
                 slot.used && slot.state == SlotState::InSync && slot.recorded == BootId::default()
@@ -226,20 +226,20 @@ impl Mirror {
     }
 
     /// Creates the missing replicas of a new chunk, then marks the chunk ready. All in-sync replicas must be trusted.
-    pub(in crate::mirror) fn prepare(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
-        let fresh = self.is_fresh(c);
+    pub(in crate::mirror) fn prepare(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
+        let fresh = self.is_fresh(chunk_no);
         let mut missing = false;
-        for i in 0..SLOTS_MAX {
-            let slot = &self.chunks[c].slots[i];
+        for slot_no in 0..SLOTS_MAX {
+            let slot = &self.chunks[chunk_no].slots[slot_no];
             if slot.used && slot.state == SlotState::InSync && !slot.present {
-                self.create(c, i, out);
+                self.create(chunk_no, slot_no, out);
                 missing = true;
             }
         }
         if missing || fresh {
             return;
         }
-        let chunk = &mut self.chunks[c];
+        let chunk = &mut self.chunks[chunk_no];
         chunk.ready = true;
         chunk.served = true;
         let mut regions = 0;
@@ -258,9 +258,9 @@ impl Mirror {
             self.flushes.want_round(self.now);
         }
         self.agenda.changed = true;
-        self.add_unsettled(c, regions);
+        self.add_unsettled(chunk_no, regions);
         for region in (0..REGIONS_PER_CHUNK as u8).filter(|_| waiting) {
-            self.recheck_region(c, region);
+            self.recheck_region(chunk_no, region);
         }
     }
 }

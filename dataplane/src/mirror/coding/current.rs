@@ -39,12 +39,14 @@ impl Mirror {
     }
 
     /// Whether a piece may read its column alone.
-    pub(super) fn is_current(&self, p: PieceId, (group, column): (Group, usize)) -> bool {
-        let piece = &self.pieces[p];
-        let ((c, region), (word, bit)) = (piece.place(), bit_of(piece));
+    pub(super) fn is_current(&self, piece_id: PieceId, (group, column): (Group, usize)) -> bool {
+        let piece = &self.pieces[piece_id];
+        let ((chunk_no, region), (word, bit)) = (piece.place(), bit_of(piece));
         match piece.base() {
             _ if planted::on(Bug::OlderColumnRead) => true,
-            None => self.coding.groups[group].current[column] >> group.scheme.row(c.0, region) & 1 != 0,
+            None => {
+                self.coding.groups[group].current[column] >> group.scheme.row(chunk_no.0, region) & 1 != 0
+            }
             Some(base) => self.coding.current.0[base]
                 .get(word)
                 .is_some_and(|word| word & bit != 0),
@@ -52,40 +54,47 @@ impl Mirror {
     }
 
     /// Has the row of a piece compared at once, unless that was done or it belongs to a base.
-    pub(super) fn compare_row(&mut self, p: PieceId, group: Group) {
-        let (c, region) = self.pieces[p].place();
-        if self.pieces[p].base().is_none() {
-            self.coding.groups[group].read |= 1 << group.scheme.row(c.0, region);
+    pub(super) fn compare_row(&mut self, piece_id: PieceId, group: Group) {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        if self.pieces[piece_id].base().is_none() {
+            self.coding.groups[group].read |= 1 << group.scheme.row(chunk_no.0, region);
             self.tend_later(group);
         }
     }
 
     /// Answers the piece of a cross-check if its column is confirmed. Otherwise asks further columns, or has the blocks decoded.
-    pub(super) fn cross_check(&mut self, n: usize, (p, group): (PieceId, Group), out: &mut Vec<Effect>) {
-        let (_, first, count, to) = self.next_of_base(p);
-        let (column, _) = group.scheme.locate(self.pieces[p].chunk.0, self.pieces[p].extent);
-        let whole = self.columns_of(p).whole_on(group, |_| true);
-        let decoder = &self.coding.decoders.all[n];
+    pub(super) fn cross_check(
+        &mut self,
+        decoder_no: usize,
+        (piece_id, group): (PieceId, Group),
+        out: &mut Vec<Effect>,
+    ) {
+        let (_, first, count, to) = self.next_of_base(piece_id);
+        let (column, _) = group
+            .scheme
+            .locate(self.pieces[piece_id].chunk.0, self.pieces[piece_id].extent);
+        let whole = self.columns_of(piece_id).whole_on(group, |_| true);
+        let decoder = &self.coding.decoders.all[decoder_no];
         debug_assert_eq!(decoder.mode, Mode::CrossCheck);
         let has_waited = decoder.out == 0 || self.now - decoder.at > HEDGE_MS;
         match decoder.check(group, whole, column, block_mask(first, count)) {
             Check::Disputed => {
-                self.pieces[p].tried |= DISPUTED;
-                return self.read_columns(p, out);
+                self.pieces[piece_id].tried |= DISPUTED;
+                return self.read_columns(piece_id, out);
             }
-            Check::Open if decoder.out >> column & 1 != 0 && self.is_avoided(p, group) => {
-                return self.read_columns(p, out);
+            Check::Open if decoder.out >> column & 1 != 0 && self.is_avoided(piece_id, group) => {
+                return self.read_columns(piece_id, out);
             }
             Check::Open if has_waited => {
                 let all = self
-                    .columns_of(p)
+                    .columns_of(piece_id)
                     .whole_on(group, |disk| self.serves(disk, false));
-                self.ask_columns(n, (p, group), all, out);
+                self.ask_columns(decoder_no, (piece_id, group), all, out);
             }
             Check::Open => {}
             Check::Unopposed if !has_waited => {}
             Check::Confirmed | Check::Unopposed => {
-                let (piece, is_absent) = (&self.pieces[p], decoder.blank >> column & 1 != 0);
+                let (piece, is_absent) = (&self.pieces[piece_id], decoder.blank >> column & 1 != 0);
                 let (word, bit) = bit_of(piece);
                 if let Some(base) = piece.base().filter(|_| !decoder.is_overtaken)
                     && let Some(word) = self.coding.current.0[base].get_mut(word)
@@ -97,19 +106,25 @@ impl Mirror {
                     to,
                     len: u32::from(count) * BLOCK as u32,
                 }));
-                return self.answer_run(p, is_absent, out);
+                return self.answer_run(piece_id, is_absent, out);
             }
         }
-        let (decoder, piece) = (&mut self.coding.decoders.all[n], &mut self.pieces[p]);
+        let (decoder, piece) = (
+            &mut self.coding.decoders.all[decoder_no],
+            &mut self.pieces[piece_id],
+        );
         match decoder.out {
             0 => (piece.refused, piece.is_outdated) = (WAITS, piece.base().is_some()),
-            _ => (decoder.reader, piece.decoder) = (Some((p, group)), Some(n as u8)),
+            _ => (decoder.reader, piece.decoder) = (Some((piece_id, group)), Some(decoder_no as u8)),
         }
     }
 
     /// Handles a disk that was found to lack stripes. It probably lacks more, so its rows are compared at the pace of a rebuild.
-    pub(super) fn found_outdated(&mut self, d: u16) {
-        let (columns, uuid) = (self.config.code.columns.clone(), self.disks[usize::from(d)].uuid);
+    pub(super) fn found_outdated(&mut self, disk_no: u16) {
+        let (columns, uuid) = (
+            self.config.code.columns.clone(),
+            self.disks[usize::from(disk_no)].uuid,
+        );
         for group in columns.groups() {
             if columns.whole_on(group, |disk| *disk == uuid) != 0 {
                 let state = &mut self.coding.groups[group];

@@ -74,12 +74,12 @@ pub(super) struct Heat {
 
 impl Heat {
     pub(super) fn grow(&mut self, chunks: u32) {
-        (self.chunks.len() as u32..chunks).for_each(|c| self.unmapped.insert(ChunkNo(c)));
+        (self.chunks.len() as u32..chunks).for_each(|chunk_no| self.unmapped.insert(ChunkNo(chunk_no)));
         self.chunks.grow(chunks as usize, Regions::default);
     }
 
-    fn change(&mut self, c: ChunkNo, how: impl FnOnce(&mut Regions)) {
-        let regions = &mut self.chunks[c];
+    fn change(&mut self, chunk_no: ChunkNo, how: impl FnOnce(&mut Regions)) {
+        let regions = &mut self.chunks[chunk_no];
         match self.period - std::mem::replace(&mut regions.period, self.period) {
             0 => {}
             1 => (regions.warm, regions.hot) = (regions.hot, 0),
@@ -93,37 +93,41 @@ impl Heat {
         ] {
             if old != new {
                 *count = *count + u64::from(new.count_ones()) - u64::from(old.count_ones());
-                _ = if new == 0 { set.remove(c) } else { set.insert(c) };
+                _ = if new == 0 {
+                    set.remove(chunk_no)
+                } else {
+                    set.insert(chunk_no)
+                };
             }
         }
     }
 
     /// Whether the replicas of a region may have a record.
     #[inline]
-    pub(super) fn is_mirrored(&self, (c, region): (ChunkNo, u8)) -> bool {
-        let regions = &self.chunks[c];
+    pub(super) fn is_mirrored(&self, (chunk_no, region): (ChunkNo, u8)) -> bool {
+        let regions = &self.chunks[chunk_no];
         !regions.is_mapped || regions.mirrored >> region & 1 != 0
     }
 
     /// The regions of a chunk that are known to have records.
-    pub(super) fn mirrored(&self, c: ChunkNo) -> u64 {
-        self.chunks[c].mirrored
+    pub(super) fn mirrored(&self, chunk_no: ChunkNo) -> u64 {
+        self.chunks[chunk_no].mirrored
     }
 
     #[inline]
-    pub(super) fn is_pending(&self, (c, region): (ChunkNo, u8)) -> bool {
-        self.chunks[c].pending >> region & 1 != 0
+    pub(super) fn is_pending(&self, (chunk_no, region): (ChunkNo, u8)) -> bool {
+        self.chunks[chunk_no].pending >> region & 1 != 0
     }
 
     /// Whether another write of the region would change nothing here.
     #[inline]
-    pub(super) fn is_hot(&self, (c, region): (ChunkNo, u8)) -> bool {
-        let regions = &self.chunks[c];
+    pub(super) fn is_hot(&self, (chunk_no, region): (ChunkNo, u8)) -> bool {
+        let regions = &self.chunks[chunk_no];
         regions.period == self.period && (regions.hot & regions.pending & regions.mirrored) >> region & 1 != 0
     }
 
-    pub(super) fn write(&mut self, (c, region): (ChunkNo, u8), is_streamed: bool) {
-        self.change(c, |regions| {
+    pub(super) fn write(&mut self, (chunk_no, region): (ChunkNo, u8), is_streamed: bool) {
+        self.change(chunk_no, |regions| {
             for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.hot] {
                 *mask |= 1 << region;
             }
@@ -133,8 +137,8 @@ impl Heat {
     }
 
     /// Notes regions in which a replica has records. Nobody knows when they were written.
-    pub(super) fn found(&mut self, c: ChunkNo, mask: u64, is_all: bool) {
-        self.change(c, |regions| {
+    pub(super) fn found(&mut self, chunk_no: ChunkNo, mask: u64, is_all: bool) {
+        self.change(chunk_no, |regions| {
             let new = mask & !regions.mirrored;
             for mask in [&mut regions.mirrored, &mut regions.pending, &mut regions.warm] {
                 *mask |= new;
@@ -145,17 +149,17 @@ impl Heat {
         self.scans_again |= is_all && mask != 0;
     }
 
-    pub(super) fn is_inherited(&self, (c, region): (ChunkNo, u8)) -> bool {
-        self.chunks[c].inherited >> region & 1 != 0
+    pub(super) fn is_inherited(&self, (chunk_no, region): (ChunkNo, u8)) -> bool {
+        self.chunks[chunk_no].inherited >> region & 1 != 0
     }
 
-    pub(super) fn survey(&mut self, c: ChunkNo) {
-        self.chunks[c].is_surveyed = true;
+    pub(super) fn survey(&mut self, chunk_no: ChunkNo) {
+        self.chunks[chunk_no].is_surveyed = true;
     }
 
     /// The regions of a chunk whose records may hide a stripe that this owner does not know of.
-    pub(super) fn unsurveyed(&self, c: ChunkNo) -> u64 {
-        match self.chunks[c] {
+    pub(super) fn unsurveyed(&self, chunk_no: ChunkNo) -> u64 {
+        match self.chunks[chunk_no] {
             Regions {
                 is_surveyed: true, ..
             } => 0,
@@ -165,45 +169,45 @@ impl Heat {
     }
 
     /// Has the records of earlier owners looked at, once: they may have left zeros.
-    pub(super) fn search(&mut self, c: ChunkNo) {
-        let regions = &mut self.chunks[c];
+    pub(super) fn search(&mut self, chunk_no: ChunkNo) {
+        let regions = &mut self.chunks[chunk_no];
         if regions.is_mapped && !std::mem::replace(&mut regions.is_searched, true) {
             regions.trimmed |= regions.inherited & regions.mirrored;
         }
     }
 
-    pub(super) fn trimmed(&self, c: ChunkNo) -> u64 {
-        self.chunks[c].trimmed
+    pub(super) fn trimmed(&self, chunk_no: ChunkNo) -> u64 {
+        self.chunks[chunk_no].trimmed
     }
 
-    pub(super) fn set_trimmed(&mut self, c: ChunkNo, mask: u64) {
-        self.change(c, |regions| {
+    pub(super) fn set_trimmed(&mut self, chunk_no: ChunkNo, mask: u64) {
+        self.change(chunk_no, |regions| {
             (regions.trimmed, regions.pending) = (mask, regions.pending | mask)
         });
         self.scans_again |= mask != 0;
     }
 
     /// Has the zeros of a region freed as soon as that is possible.
-    pub(super) fn trim_later(&mut self, (c, region): (ChunkNo, u8)) {
-        self.set_trimmed(c, self.trimmed(c) | 1 << region);
+    pub(super) fn trim_later(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        self.set_trimmed(chunk_no, self.trimmed(chunk_no) | 1 << region);
     }
 
-    pub(super) fn set_mirrored(&mut self, (c, region): (ChunkNo, u8), is: bool) {
-        let mirrored = &mut self.chunks[c].mirrored;
+    pub(super) fn set_mirrored(&mut self, (chunk_no, region): (ChunkNo, u8), is: bool) {
+        let mirrored = &mut self.chunks[chunk_no].mirrored;
         *mirrored = *mirrored & !(1 << region) | u64::from(is) << region;
     }
 
     /// Has a region visited once it is cold.
-    pub(super) fn again(&mut self, (c, region): (ChunkNo, u8)) {
-        self.change(c, |regions| regions.pending |= 1 << region);
+    pub(super) fn again(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        self.change(chunk_no, |regions| regions.pending |= 1 << region);
         self.rescan();
     }
 
     /// Has a cold region with records rewritten.
-    pub(super) fn revisit(&mut self, (c, region): (ChunkNo, u8), now: u64) {
-        let regions = &self.chunks[c];
+    pub(super) fn revisit(&mut self, (chunk_no, region): (ChunkNo, u8), now: u64) {
+        let regions = &self.chunks[chunk_no];
         if (regions.mirrored & !regions.pending) >> region & 1 != 0 {
-            self.suggest(now, (c, region), Urge::Eager);
+            self.suggest(now, (chunk_no, region), Urge::Eager);
         }
     }
 
@@ -216,10 +220,10 @@ impl Heat {
         }
     }
 
-    pub(super) fn add(&mut self, at: u64, (c, region): (ChunkNo, u8), errand: Errand) {
+    pub(super) fn add(&mut self, at: u64, (chunk_no, region): (ChunkNo, u8), errand: Errand) {
         let there = self
             .errands
-            .entry((at, c, region, errand.urge == Urge::Leave))
+            .entry((at, chunk_no, region, errand.urge == Urge::Leave))
             .or_insert(errand.urge.into());
         self.ripening += u32::from(there.ripe.is_none() && errand.ripe.is_some());
         (there.urge, there.ripe) = (there.urge.max(errand.urge), errand.ripe.or(there.ripe));
@@ -239,10 +243,10 @@ impl Heat {
     }
 
     /// Decides which regions of a chunk are due. One that cannot be visited is looked at again.
-    pub(super) fn promote(&mut self, c: ChunkNo, can_visit: bool) {
+    pub(super) fn promote(&mut self, chunk_no: ChunkNo, can_visit: bool) {
         let fill = self.fill;
         self.scans_again |= !can_visit;
-        self.change(c, |regions| {
+        self.change(chunk_no, |regions| {
             let early = match fill {
                 CROWDED.. => u64::MAX,
                 SHORT_OF_SPACE.. => regions.streamed,
@@ -257,14 +261,14 @@ impl Heat {
     }
 
     /// Forgets the pending regions of a chunk that gets no columns.
-    pub(super) fn dismiss(&mut self, c: ChunkNo) {
-        self.change(c, |regions| (regions.pending, regions.due) = (0, 0));
+    pub(super) fn dismiss(&mut self, chunk_no: ChunkNo) {
+        self.change(chunk_no, |regions| (regions.pending, regions.due) = (0, 0));
     }
 
     /// Makes all regions with records pending.
     pub(super) fn reconsider(&mut self) {
-        for c in self.chunks.ids() {
-            self.change(c, |regions| regions.pending |= regions.mirrored);
+        for chunk_no in self.chunks.ids() {
+            self.change(chunk_no, |regions| regions.pending |= regions.mirrored);
         }
         self.rescan();
     }
@@ -298,33 +302,37 @@ impl Heat {
 
     /// The next chunk to [promote](Heat::promote).
     pub(super) fn next_to_scan(&mut self) -> Option<ChunkNo> {
-        let c = self.pending.0.next(self.scan?);
-        self.scan = c.map(ChunkNo::next);
-        c
+        let chunk_no = self.pending.0.next(self.scan?);
+        self.scan = chunk_no.map(ChunkNo::next);
+        chunk_no
     }
 
     /// Takes the next region to visit.
     pub(super) fn take(&mut self, now: u64) -> Option<((ChunkNo, u8), Errand)> {
         if let Some(first) = self.errands.first_entry().filter(|first| first.key().0 <= now) {
-            let ((_, c, region, _), errand) = first.remove_entry();
+            let ((_, chunk_no, region, _), errand) = first.remove_entry();
             self.ripening -= u32::from(errand.ripe.is_some());
-            return Some(((c, region), errand));
+            return Some(((chunk_no, region), errand));
         }
-        let c = self
+        let chunk_no = self
             .due
             .0
             .next_around(self.next_due)
             .filter(|_| self.may_sink())?;
         // Chunks take turns while space is short, so that all disks get some back.
-        self.next_due = if self.is_tight() { c.next() } else { c };
-        let region = self.chunks[c].due.trailing_zeros() as u8;
-        self.change(c, |regions| {
+        self.next_due = if self.is_tight() {
+            chunk_no.next()
+        } else {
+            chunk_no
+        };
+        let region = self.chunks[chunk_no].due.trailing_zeros() as u8;
+        self.change(chunk_no, |regions| {
             for mask in [&mut regions.pending, &mut regions.due, &mut regions.streamed] {
                 *mask &= !(1 << region);
             }
         });
         Some((
-            (c, region),
+            (chunk_no, region),
             if self.is_tight() { Urge::Eager } else { Urge::Cold }.into(),
         ))
     }

@@ -42,11 +42,11 @@ impl Mirror {
             self.coding.heat.reconsider();
         }
         let mut leaving = std::mem::take(&mut self.coding.leaving);
-        leaving.retain(|c, _| self.has_to_leave(c.0 / BAND));
+        leaving.retain(|chunk_no, _| self.has_to_leave(chunk_no.0 / BAND));
         // The volume may have grown within a band that leaves. Its new chunks must not sink into the old columns.
         if let Some((&last, _)) = leaving.last_key_value() {
             let added = last.0 + 1..(last.0 + 1).next_multiple_of(BAND).min(self.chunks.len() as u32);
-            leaving.extend(added.map(|c| (ChunkNo(c), (0, 0))));
+            leaving.extend(added.map(|chunk_no| (ChunkNo(chunk_no), (0, 0))));
         }
         self.coding.leaving = leaving;
     }
@@ -72,16 +72,21 @@ impl Mirror {
         for band in first..columns.bands().min(first + BANDS_MAX) {
             let chunks = (band * BAND..(band + 1) * BAND)
                 .map(ChunkNo)
-                .filter(|&c| c.to_usize() < self.chunks.len() && self.has_to_leave(band));
-            let regions = |c: ChunkNo| {
-                columns.group(c.0).map_or(0, |group| {
-                    group.scheme.regions(c.0, self.coding.groups[group].rows())
+                .filter(|&chunk_no| chunk_no.to_usize() < self.chunks.len() && self.has_to_leave(band));
+            let regions = |chunk_no: ChunkNo| {
+                columns.group(chunk_no.0).map_or(0, |group| {
+                    group.scheme.regions(chunk_no.0, self.coding.groups[group].rows())
                 })
             };
-            let chunks: Vec<_> = chunks.map(|c| (c, (regions(c), regions(c)))).collect();
+            let chunks: Vec<_> = chunks
+                .map(|chunk_no| (chunk_no, (regions(chunk_no), regions(chunk_no))))
+                .collect();
             let has_stripes = chunks.iter().any(|(_, (regions, _))| *regions != 0);
-            let is_unknown =
-                |(c, _): &(ChunkNo, _)| columns.group(c.0).is_some_and(|group| !self.can_mend(group));
+            let is_unknown = |(chunk_no, _): &(ChunkNo, _)| {
+                columns
+                    .group(chunk_no.0)
+                    .is_some_and(|group| !self.can_mend(group))
+            };
             if has_stripes && (!may_lift || chunks.iter().any(is_unknown)) {
                 return;
             }
@@ -96,21 +101,22 @@ impl Mirror {
     /// A region that has to be lifted and was not begun.
     pub(super) fn next_to_leave(&self) -> Option<(ChunkNo, u8)> {
         let mut last_band = self.coding.leaving.iter().rev().take(BAND as usize);
-        last_band
-            .find_map(|(&c, &(_, untouched))| (untouched != 0).then(|| (c, untouched.trailing_zeros() as u8)))
+        last_band.find_map(|(&chunk_no, &(_, untouched))| {
+            (untouched != 0).then(|| (chunk_no, untouched.trailing_zeros() as u8))
+        })
     }
 
     pub(super) fn take_to_leave(&mut self) -> Option<((ChunkNo, u8), Errand)> {
-        let (c, region) = self.next_to_leave()?;
-        self.coding.leaving.get_mut(&c)?.1 &= !(1 << region);
-        Some(((c, region), Urge::Leave.into()))
+        let (chunk_no, region) = self.next_to_leave()?;
+        self.coding.leaving.get_mut(&chunk_no)?.1 &= !(1 << region);
+        Some(((chunk_no, region), Urge::Leave.into()))
     }
 
     /// Notes that a region needs its stripes no more.
-    pub(super) fn has_left(&mut self, (c, region): (ChunkNo, u8)) {
-        if let Some((left, _)) = self.coding.leaving.get_mut(&c) {
+    pub(super) fn has_left(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        if let Some((left, _)) = self.coding.leaving.get_mut(&chunk_no) {
             *left &= !(1 << region);
-            self.note_swept((c, region));
+            self.note_swept((chunk_no, region));
         }
     }
 
@@ -130,8 +136,8 @@ impl Mirror {
             .coding
             .leaving
             .keys()
-            .filter(|c| c.0.is_multiple_of(BAND))
-            .map(|c| c.0 / BAND);
+            .filter(|chunk_no| chunk_no.0.is_multiple_of(BAND))
+            .map(|chunk_no| chunk_no.0 / BAND);
         self.is_lifted().then(|| Change::Lifted(bands.collect()))
     }
 }

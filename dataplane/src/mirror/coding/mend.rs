@@ -78,8 +78,8 @@ impl Mirror {
                     _ => {}
                 }
                 self.sync_queue.paced += u16::from(cause.backlog().is_some());
-                let j = self.begin_job(group, rows.trailing_zeros() as u8, cause, out);
-                self.run_job(j, out);
+                let job_id = self.begin_job(group, rows.trailing_zeros() as u8, cause, out);
+                self.run_job(job_id, out);
             }
         }
     }
@@ -121,21 +121,21 @@ impl Mirror {
         }
     }
 
-    pub(super) fn advance_mend(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let job = &mut self.coding.jobs[j];
+    pub(super) fn advance_mend(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[job_id];
         if planted::on(Bug::SettleUnmended) && job.members.iter().any(|member| member.in_doubt) {
             job.stripes = 0..0;
         }
         match job.stage {
             Stage::Digesting | Stage::Writing if !job.stripes.is_empty() => {
-                self.in_round(j, |mirror| mirror.judge_stripe(j, out));
-                self.coding.jobs[j].stage = Stage::Reading;
+                self.in_round(job_id, |mirror| mirror.judge_stripe(job_id, out));
+                self.coding.jobs[job_id].stage = Stage::Reading;
             }
             Stage::Reading => {
-                self.in_round(j, |mirror| mirror.fetch_lacking(j, out));
-                if self.coding.jobs[j].out == 0 {
-                    self.in_round(j, |mirror| mirror.mend_stripe(j, out));
-                    self.coding.jobs[j].end_stripe();
+                self.in_round(job_id, |mirror| mirror.fetch_lacking(job_id, out));
+                if self.coding.jobs[job_id].out == 0 {
+                    self.in_round(job_id, |mirror| mirror.mend_stripe(job_id, out));
+                    self.coding.jobs[job_id].end_stripe();
                 }
             }
             stage => {
@@ -156,9 +156,9 @@ impl Mirror {
                 ) in job.members.clone().into_iter().enumerate()
                 {
                     if settles && in_doubt && !is_partial && !is_full {
-                        self.ask_member(j, n, JobStep::Column, Request::Settle { chunk, region }, out);
+                        self.ask_member(job_id, n, JobStep::Column, Request::Settle { chunk, region }, out);
                     } else if !settles && is_changed && (is_whole || in_doubt) {
-                        self.ask_member(j, n, JobStep::Column, Request::Flush, out);
+                        self.ask_member(job_id, n, JobStep::Column, Request::Flush, out);
                     }
                 }
             }
@@ -166,24 +166,24 @@ impl Mirror {
     }
 
     /// Calls `step` with each stripe of the round as the present one. Their requests are adjacent, so that a disk can join them.
-    pub(super) fn in_round(&mut self, j: JobId, mut step: impl FnMut(&mut Self)) {
-        for stripe in self.coding.jobs[j].round() {
-            self.coding.jobs[j].turn_to(stripe);
-            if !self.coding.jobs[j].failed {
+    pub(super) fn in_round(&mut self, job_id: JobId, mut step: impl FnMut(&mut Self)) {
+        for stripe in self.coding.jobs[job_id].round() {
+            self.coding.jobs[job_id].turn_to(stripe);
+            if !self.coding.jobs[job_id].failed {
                 step(self);
             }
         }
     }
 
     /// Decides which version the present stripe should have.
-    fn judge_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let Some(newest) = self.coding.jobs[j].find() else {
-            self.coding.jobs[j].version = Version::ZERO;
-            return self.give_up_stripe(j, out);
+    fn judge_stripe(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let Some(newest) = self.coding.jobs[job_id].find() else {
+            self.coding.jobs[job_id].version = Version::ZERO;
+            return self.give_up_stripe(job_id, out);
         };
         let is_shown =
             newest.epoch == Version::ZERO || self.views().iter().any(|view| view.shows(newest.epoch));
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         job.begin_stripe(if is_shown {
             newest.image.version
         } else {
@@ -201,19 +201,19 @@ impl Mirror {
                 self.found_outdated(disk);
             }
         }
-        let job = &self.coding.jobs[j];
-        if job.version != Version::ZERO && job.cause == Cause::Prove && self.has_sheet(j) {
-            self.read_parts(j, all, out);
+        let job = &self.coding.jobs[job_id];
+        if job.version != Version::ZERO && job.cause == Cause::Prove && self.has_sheet(job_id) {
+            self.read_parts(job_id, all, out);
         }
     }
 
     /// Handles a stripe of which too few columns are left to tell whether it existed. What the others lack must not read as zeros.
-    fn give_up_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
+    fn give_up_stripe(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
         let is_open = |member: &Member| !member.is_sure() && !member.is_given_up;
-        let members = &self.coding.jobs[j].members;
+        let members = &self.coding.jobs[job_id].members;
         let is_decided = members.iter().any(|member| member.is_given_up) && !members.iter().any(is_open);
-        let is_hopeless = is_decided || self.is_hopeless(j, Trouble::Mending);
-        let job = &mut self.coding.jobs[j];
+        let is_hopeless = is_decided || self.is_hopeless(job_id, Trouble::Mending);
+        let job = &mut self.coding.jobs[job_id];
         job.is_partial |= !is_hopeless;
         let region = job.row;
         for (n, member) in job
@@ -224,7 +224,7 @@ impl Mirror {
             .filter(|(_, member)| is_hopeless && is_open(member))
         {
             self.ask_member(
-                j,
+                job_id,
                 n,
                 JobStep::Column,
                 Request::GiveUp {
@@ -238,15 +238,15 @@ impl Mirror {
     }
 
     /// Reads what is needed for the columns that lack a part of the present stripe, as far as it was not read yet.
-    fn fetch_lacking(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let wanted = lacking(&self.coding.jobs[j]);
-        if wanted != 0 && self.has_sheet(j) {
-            self.fetch(j, wanted, out);
+    fn fetch_lacking(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let wanted = lacking(&self.coding.jobs[job_id]);
+        if wanted != 0 && self.has_sheet(job_id) {
+            self.fetch(job_id, wanted, out);
         }
     }
 
-    fn mend_stripe(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let job = &mut self.coding.jobs[j];
+    fn mend_stripe(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[job_id];
         if job.find().is_none() {
             return;
         }
@@ -262,41 +262,41 @@ impl Mirror {
         let epoch = job.find().unwrap_or_default().epoch;
         let is_decoded = members(wanted).all(|column| job.sheet.good[column] == BlockMask::MAX);
         for n in all {
-            let job = &self.coding.jobs[j];
+            let job = &self.coding.jobs[job_id];
             let (member, part) = (job.members[n], job.part_of(n).map(|part| part.record.image));
             let (write, left) = (
                 lacks(job, n) & job.sheet.good[member.column],
                 lacks(job, n) & !job.sheet.good[member.column],
             );
             let is_behind = !is_decoded && differs(job, n);
-            self.coding.jobs[j].members[n].is_behind |= is_behind;
+            self.coding.jobs[job_id].members[n].is_behind |= is_behind;
             // A whole column that has its record loses nothing if the mend ends now.
             let may_gain = !member.is_whole || member.is_suspect && part.is_none();
             if stripe::stored(scheme, version) >> member.column & 1 == 0 {
                 if is_decoded || !member.is_whole {
-                    self.put_part(j, n, None, out);
+                    self.put_part(job_id, n, None, out);
                 }
-            } else if left != 0 && may_gain && !self.is_hopeless(j, Trouble::Mending) {
-                self.coding.jobs[j].is_partial = true;
+            } else if left != 0 && may_gain && !self.is_hopeless(job_id, Trouble::Mending) {
+                self.coding.jobs[job_id].is_partial = true;
             } else if part.map_or(left == 0 || !member.is_sure(), |_| write != 0) {
                 let mut image = part.unwrap_or(ExtentImage {
                     version,
                     lost: BlockMask::MAX,
                     ..ExtentImage::default()
                 });
-                self.coding.jobs[j]
+                self.coding.jobs[job_id]
                     .sheet
                     .describe(member.column, write, &mut image);
                 self.counts.bytes_synced += u64::from(write.count_ones()) * BLOCK as u64;
                 self.counts.repaired += u64::from(member.is_whole) * u64::from(write.count_ones());
                 self.coding.counts.stripes_undecodable += u64::from(left != 0);
-                self.put_part(j, n, Some((Record { epoch, image }, write)), out);
+                self.put_part(job_id, n, Some((Record { epoch, image }, write)), out);
             }
         }
     }
 
-    pub(super) fn end_mend(&mut self, j: JobId) {
-        let job = &self.coding.jobs[j];
+    pub(super) fn end_mend(&mut self, job_id: JobId) {
+        let job = &self.coding.jobs[job_id];
         if !self.has_group(job.group) || job.has_lost_member {
             return;
         }

@@ -107,8 +107,12 @@ impl Mirror {
         }
         self.coding.heat.grow(self.chunks.len() as u32);
         if !std::mem::replace(&mut self.coding.is_on, true) {
-            for p in self.pieces.ids().filter(|&p| self.pieces.is_used(p)) {
-                self.coding.heat.write(self.pieces[p].place(), false);
+            for piece_id in self
+                .pieces
+                .ids()
+                .filter(|&piece_id| self.pieces.is_used(piece_id))
+            {
+                self.coding.heat.write(self.pieces[piece_id].place(), false);
             }
         }
         self.coding.heat.rescan();
@@ -131,11 +135,11 @@ impl Mirror {
     }
 
     /// Has the stripes beneath a region verified, and rewritten if anything cold lies above them.
-    pub(super) fn scrub_stripes(&mut self, (c, region): (ChunkNo, u8)) {
-        if let Some(group) = self.config.code.columns.group(c.0) {
-            self.coding.heat.revisit((c, region), self.now);
+    pub(super) fn scrub_stripes(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        if let Some(group) = self.config.code.columns.group(chunk_no.0) {
+            self.coding.heat.revisit((chunk_no, region), self.now);
             if u32::from(region).is_multiple_of(group.scheme.data()) {
-                self.repair_row(group, group.scheme.row(c.0, region));
+                self.repair_row(group, group.scheme.row(chunk_no.0, region));
             }
         }
     }
@@ -294,15 +298,20 @@ impl Mirror {
     /// An estimate of how many of the replicas' records lie above stripes, from the regions of some chunks.
     fn overwritten(&self, records: u64) -> u64 {
         let (mut all, mut above) = (0, 0);
-        for c in self
+        for chunk_no in self
             .chunks
             .ids()
             .step_by((self.chunks.len() / SAMPLES) | 1)
             .take_while(|_| records > 0)
         {
-            let (mirrored, group) = (self.coding.heat.mirrored(c), self.config.code.columns.group(c.0));
+            let (mirrored, group) = (
+                self.coding.heat.mirrored(chunk_no),
+                self.config.code.columns.group(chunk_no.0),
+            );
             let striped = group.map_or(0, |group| {
-                group.scheme.regions(c.0, self.coding.groups[group].striped)
+                group
+                    .scheme
+                    .regions(chunk_no.0, self.coding.groups[group].striped)
             });
             (all, above) = (
                 all + mirrored.count_ones(),

@@ -22,43 +22,46 @@ const LOOKS_MAX: usize = 32;
 impl Mirror {
     pub(super) fn map_some(&mut self, out: &mut Vec<Effect>) {
         for _ in 0..MAPS.min(self.chunks.len()) {
-            let Some(c) = self.coding.heat.unmapped.next() else {
+            let Some(chunk_no) = self.coding.heat.unmapped.next() else {
                 return;
             };
-            self.coding.heat.unmapped.go_to(c.next());
-            if !self.agenda.unprepared.contains(c) {
-                self.load(c);
-                self.map_chunk(c, out);
+            self.coding.heat.unmapped.go_to(chunk_no.next());
+            if !self.agenda.unprepared.contains(chunk_no) {
+                self.load(chunk_no);
+                self.map_chunk(chunk_no, out);
             }
         }
     }
 
     /// Asks a replica of a loaded chunk for its regions with records. A resync notes those that only another one has.
-    pub(super) fn map_chunk(&mut self, c: ChunkNo, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c];
-        if let Some(slot) = self.least_loaded(c, chunk.readable()).filter(|_| chunk.ready) {
-            self.coding.heat.unmapped.remove(c);
+    pub(super) fn map_chunk(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[chunk_no];
+        if let Some(slot) = self
+            .least_loaded(chunk_no, chunk.readable())
+            .filter(|_| chunk.ready)
+        {
+            self.coding.heat.unmapped.remove(chunk_no);
             self.send_slot(
-                c,
+                chunk_no,
                 slot,
-                Purpose::Map { chunk: c },
-                Request::Map(self.chunk_ref(c, slot)),
+                Purpose::Map { chunk: chunk_no },
+                Request::Map(self.chunk_ref(chunk_no, slot)),
                 out,
             );
         }
     }
 
-    pub(in crate::mirror) fn chunk_mapped(&mut self, c: ChunkNo, reply: Option<Reply>) {
+    pub(in crate::mirror) fn chunk_mapped(&mut self, chunk_no: ChunkNo, reply: Option<Reply>) {
         match reply {
-            Some(Reply::Map { records, .. }) => self.coding.heat.found(c, records, true),
-            _ => self.coding.heat.unmapped.insert(c),
+            Some(Reply::Map { records, .. }) => self.coding.heat.found(chunk_no, records, true),
+            _ => self.coding.heat.unmapped.insert(chunk_no),
         }
     }
 
     /// Notes that these regions of a chunk have records, or are given up.
-    pub(in crate::mirror) fn note_records(&mut self, c: ChunkNo, regions: u64) {
+    pub(in crate::mirror) fn note_records(&mut self, chunk_no: ChunkNo, regions: u64) {
         if self.coding.is_on {
-            self.coding.heat.found(c, regions, false);
+            self.coding.heat.found(chunk_no, regions, false);
         }
     }
 
@@ -70,45 +73,45 @@ impl Mirror {
     }
 
     /// The group of a chunk, if the chunk can be visited. That needs all its copies and all its columns, or k to lift it.
-    pub(super) fn visitable(&self, c: ChunkNo) -> Option<Group> {
+    pub(super) fn visitable(&self, chunk_no: ChunkNo) -> Option<Group> {
         let columns = &self.config.code.columns;
-        let group = columns.group(c.0)?;
+        let group = columns.group(chunk_no.0)?;
         let progress = &self.coding.groups[group].progress[..group.scheme.width() as usize];
-        let is_ready = match self.coding.leaving.contains_key(&c) {
+        let is_ready = match self.coding.leaving.contains_key(&chunk_no) {
             true => self.can_mend(group),
             false => {
                 (columns.is_settled(group) || planted::on(Bug::SinkWhileBuilding))
                     && progress.iter().all(|homes| homes[0] == Progress::Mapped)
             }
         };
-        let is_redundant = self.config.chunks[c]
+        let is_redundant = self.config.chunks[chunk_no]
             .iter()
             .all(|slot| slot.state == SlotState::InSync);
         (is_ready && is_redundant).then_some(group)
     }
 
     /// Whether a chunk can be visited, and keeps its scheme.
-    pub(super) fn can_code(&self, c: ChunkNo) -> bool {
-        !self.coding.leaving.contains_key(&c) && self.visitable(c).is_some()
+    pub(super) fn can_code(&self, chunk_no: ChunkNo) -> bool {
+        !self.coding.leaving.contains_key(&chunk_no) && self.visitable(chunk_no).is_some()
     }
 
     /// The group of a chunk, if a visit with this urge is possible.
-    pub(super) fn group_for(&self, c: ChunkNo, urge: Urge) -> Option<Group> {
+    pub(super) fn group_for(&self, chunk_no: ChunkNo, urge: Urge) -> Option<Group> {
         match urge {
-            Urge::Trim => self.freeable(c),
-            _ => self.visitable(c),
+            Urge::Trim => self.freeable(chunk_no),
+            _ => self.visitable(chunk_no),
         }
     }
 
     /// Decides which regions of a chunk are due.
-    pub(super) fn promote(&mut self, c: ChunkNo) {
-        let is_freed = self.free_trimmed(c);
+    pub(super) fn promote(&mut self, chunk_no: ChunkNo) {
+        let is_freed = self.free_trimmed(chunk_no);
         let code = &self.config.code;
-        if is_freed && code.scheme.is_none() && code.columns.group(c.0).is_none() {
-            return self.coding.heat.dismiss(c);
+        if is_freed && code.scheme.is_none() && code.columns.group(chunk_no.0).is_none() {
+            return self.coding.heat.dismiss(chunk_no);
         }
-        let can_visit = self.can_code(c);
-        self.coding.heat.promote(c, can_visit);
+        let can_visit = self.can_code(chunk_no);
+        self.coding.heat.promote(chunk_no, can_visit);
     }
 
     pub(super) fn watch_heat(&mut self, out: &mut Vec<Effect>) {
@@ -126,10 +129,10 @@ impl Mirror {
         }
         self.sync_queue.tasks_due |= self.is_making_room();
         for _ in 0..SCANS {
-            let Some(c) = self.coding.heat.next_to_scan() else {
+            let Some(chunk_no) = self.coding.heat.next_to_scan() else {
                 return;
             };
-            self.promote(c);
+            self.promote(chunk_no);
         }
     }
 
@@ -138,30 +141,30 @@ impl Mirror {
             return None;
         }
         for _ in 0..LOOKS_MAX {
-            let (place @ (c, region), mut errand) =
+            let (place @ (chunk_no, region), mut errand) =
                 self.coding.heat.take(self.now).or_else(|| self.take_to_leave())?;
             let is_possible = match errand.urge {
-                Urge::Leave => self.coding.leaving.contains_key(&c),
+                Urge::Leave => self.coding.leaving.contains_key(&chunk_no),
                 Urge::Trim => false,
-                _ => self.can_code(c),
+                _ => self.can_code(chunk_no),
             };
             if !is_possible {
                 self.coding.heat.again(place);
-                if self.freeable(c).is_none() {
+                if self.freeable(chunk_no).is_none() {
                     self.coding.heat.trim_later(place);
-                    self.promote(c);
+                    self.promote(chunk_no);
                     continue;
                 }
-                self.promote(c);
+                self.promote(chunk_no);
                 errand = Urge::Trim.into();
             }
-            self.load(c);
-            let chunk = &self.chunks[c];
+            self.load(chunk_no);
+            let chunk = &self.chunks[chunk_no];
             if (chunk.regions() | chunk.busy()) >> region & 1 == 0
-                && self.may_sync(c)
-                && self.group_for(c, errand.urge).is_some()
+                && self.may_sync(chunk_no)
+                && self.group_for(chunk_no, errand.urge).is_some()
             {
-                return Some((c, region, Work::Code(errand)));
+                return Some((chunk_no, region, Work::Code(errand)));
             }
             self.retry_visit(place, errand);
         }

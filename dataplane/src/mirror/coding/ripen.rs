@@ -38,11 +38,11 @@ impl Mirror {
     }
 
     /// Has the columns of a job flushed soon.
-    pub(super) fn join_batch(&mut self, j: JobId, out: &mut Vec<Effect>) {
+    pub(super) fn join_batch(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
         if self.coding.groups.unripe.open.is_none() {
             self.coding.groups.unripe.open = Some((self.next_version(out), self.now + self.batch_ms()));
         }
-        let disks = self.coding.jobs[j].members.iter().map(|member| member.disk);
+        let disks = self.coding.jobs[job_id].members.iter().map(|member| member.disk);
         self.coding.groups.unripe.disks.extend(disks);
     }
 
@@ -65,9 +65,9 @@ impl Mirror {
             .take_if(|(_, at)| *at <= now)
             .map(|(version, _)| version);
         if unripe.flushing.is_some() {
-            for d in std::mem::take(&mut unripe.disks) {
-                if self.disks[usize::from(d)].sealed {
-                    self.send(d, 0, Purpose::FlushStripes, Request::Flush, out);
+            for disk_no in std::mem::take(&mut unripe.disks) {
+                if self.disks[usize::from(disk_no)].sealed {
+                    self.send(disk_no, 0, Purpose::FlushStripes, Request::Flush, out);
                 }
             }
         }

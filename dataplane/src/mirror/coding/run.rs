@@ -67,23 +67,23 @@ impl Mirror {
             checked: (0, 0),
         };
         let jobs = &mut self.coding.jobs;
-        let idle = jobs.ids().find(|&j| jobs[j].stage == Stage::Idle);
-        let j = match idle {
-            Some(j) => {
-                let old = &mut jobs[j];
+        let idle = jobs.ids().find(|&job_id| jobs[job_id].stage == Stage::Idle);
+        let job_id = match idle {
+            Some(job_id) => {
+                let old = &mut jobs[job_id];
                 *old = Job {
                     sheet: std::mem::take(&mut old.sheet),
                     aside: std::mem::take(&mut old.aside),
                     ..job
                 };
-                j
+                job_id
             }
             None => jobs.push(job),
         };
-        for member in 0..self.coding.jobs[j].members.len() {
-            self.ask_digest(j, member, Version::ZERO, out);
+        for member in 0..self.coding.jobs[job_id].members.len() {
+            self.ask_digest(job_id, member, Version::ZERO, out);
         }
-        j
+        job_id
     }
 
     /// The rows of a group that a job cannot begin on. Visits exclude each other by the locks of their regions.
@@ -94,48 +94,52 @@ impl Mirror {
             .iter()
             .zip(self.coding.jobs.ids())
             .filter(|(job, _)| job.group == group);
-        let busy = jobs.filter(|(job, j)| match job.stage {
+        let busy = jobs.filter(|(job, job_id)| match job.stage {
             Stage::Idle => false,
-            Stage::Left => self.awaits_disk(*j, |_| true),
+            Stage::Left => self.awaits_disk(*job_id, |_| true),
             _ => !for_visit || job.visit.is_none(),
         });
         busy.fold(0, |rows, (job, _)| rows | 1 << job.row)
     }
 
     /// Whether a disk in use has such a request of a job.
-    fn awaits_disk(&self, j: JobId, is: impl Fn(JobStep) -> bool) -> bool {
+    fn awaits_disk(&self, job_id: JobId, is: impl Fn(JobStep) -> bool) -> bool {
         self.requests.iter().any(|pending| {
-            matches!(pending.purpose, Purpose::Job { job, step } if job == j && is(step))
+            matches!(pending.purpose, Purpose::Job { job, step } if job == job_id && is(step))
                 && self.disks[usize::from(pending.disk)].sealed
         })
     }
 
-    pub(super) fn spend_on_job(&mut self, j: JobId, bytes: u64) {
-        self.sync_queue.spent += if self.coding.jobs[j].is_paced() { bytes } else { 0 };
+    pub(super) fn spend_on_job(&mut self, job_id: JobId, bytes: u64) {
+        self.sync_queue.spent += if self.coding.jobs[job_id].is_paced() {
+            bytes
+        } else {
+            0
+        };
     }
 
     pub(super) fn ask_member(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         member: usize,
         step: JobStep,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         job.out += 1;
         let Member { disk, chunk, .. } = job.members[member];
         self.send(
             disk,
             chunk.incarnation,
-            Purpose::Job { job: j, step },
+            Purpose::Job { job: job_id, step },
             request,
             out,
         );
     }
 
-    fn ask_digest(&mut self, j: JobId, member: usize, epoch: Version, out: &mut Vec<Effect>) {
-        let job = &mut self.coding.jobs[j];
+    fn ask_digest(&mut self, job_id: JobId, member: usize, epoch: Version, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[job_id];
         job.members[member].epoch = epoch;
         let request = Request::Digest {
             chunk: job.members[member].chunk,
@@ -143,21 +147,27 @@ impl Mirror {
             verify: job.cause == Cause::Repair,
             epoch,
         };
-        self.spend_on_job(j, DIGEST_BYTES);
-        self.ask_member(j, member, JobStep::Digest { member: member as u8 }, request, out);
+        self.spend_on_job(job_id, DIGEST_BYTES);
+        self.ask_member(
+            job_id,
+            member,
+            JobStep::Digest { member: member as u8 },
+            request,
+            out,
+        );
     }
 
     /// Makes sure that a job has memory. Without any it fails.
-    pub(super) fn has_sheet(&mut self, j: JobId) -> bool {
-        let job = &mut self.coding.jobs[j];
+    pub(super) fn has_sheet(&mut self, job_id: JobId) -> bool {
+        let job = &mut self.coding.jobs[job_id];
         job.failed |= !job.sheet.take_memory(PLACES);
         !job.failed
     }
 
     /// Reads those of these columns of the present stripe that exist and were not read yet.
-    pub(super) fn read_parts(&mut self, j: JobId, columns: ColumnMask, out: &mut Vec<Effect>) {
-        for column in members(columns & !self.coding.jobs[j].asked) {
-            let job = &mut self.coding.jobs[j];
+    pub(super) fn read_parts(&mut self, job_id: JobId, columns: ColumnMask, out: &mut Vec<Effect>) {
+        for column in members(columns & !self.coding.jobs[job_id].asked) {
+            let job = &mut self.coding.jobs[job_id];
             job.asked |= 1 << column;
             let Some(Part { member, record, .. }) = job.source(column) else {
                 continue;
@@ -178,15 +188,15 @@ impl Mirror {
                 stripe: job.stripes.start as u8,
                 column: column as u8,
             };
-            self.spend_on_job(j, EXTENT as u64);
-            self.ask_member(j, member, step, request, out);
+            self.spend_on_job(job_id, EXTENT as u64);
+            self.ask_member(job_id, member, step, request, out);
         }
     }
 
     /// Brings these columns of the present stripe into the sheet, as far as they can be read or decoded. Returns false if it has sent
     /// requests, and has to be called again.
-    pub(super) fn fetch(&mut self, j: JobId, wanted: ColumnMask, out: &mut Vec<Effect>) -> bool {
-        let job = &mut self.coding.jobs[j];
+    pub(super) fn fetch(&mut self, job_id: JobId, wanted: ColumnMask, out: &mut Vec<Effect>) -> bool {
+        let job = &mut self.coding.jobs[job_id];
         let (scheme, filled) = (job.group.scheme, stripe::filled(job.version));
         let sound = those(scheme.mask(), |column| {
             job.source(column).is_some_and(|part| part.bad == 0)
@@ -203,16 +213,16 @@ impl Mirror {
                 });
             }
         }
-        self.read_parts(j, needed, out);
-        self.coding.jobs[j].out == 0
+        self.read_parts(job_id, needed, out);
+        self.coding.jobs[job_id].out == 0
     }
 
     /// Whether a job gives up on the damage in its row now. It waits while a read may succeed again, or a whole column may return.
     ///
     /// One that has a successor may be gone for good, so it is awaited for a limited time. It is not needed for a torn stripe, which
     /// the mirror hides. But a bad block in a region in doubt may be torn or rotten.
-    pub(super) fn is_hopeless(&mut self, j: JobId, trouble: Trouble) -> bool {
-        let (job, columns) = (&self.coding.jobs[j], &self.config.code.columns);
+    pub(super) fn is_hopeless(&mut self, job_id: JobId, trouble: Trouble) -> bool {
+        let (job, columns) = (&self.coding.jobs[job_id], &self.config.code.columns);
         let is_away = |n: usize| {
             !job.members
                 .iter()
@@ -243,12 +253,12 @@ impl Mirror {
     /// Leaves a member with this record of the present stripe, or with none. The blocks in `write` come from the sheet.
     pub(super) fn put_part(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         member: usize,
         new: Option<(Record, BlockMask)>,
         out: &mut Vec<Effect>,
     ) {
-        let job = &self.coding.jobs[j];
+        let job = &self.coding.jobs[job_id];
         let (
             Member {
                 chunk, column, disk, ..
@@ -271,7 +281,7 @@ impl Mirror {
             )
         });
         for (Record { epoch, image }, write) in removals.chain(new).collect::<Vec<_>>() {
-            let job = &mut self.coding.jobs[j];
+            let job = &mut self.coding.jobs[job_id];
             job.members[member].is_changed = true;
             let data = if write == 0 {
                 Payload::NONE
@@ -289,21 +299,21 @@ impl Mirror {
                 data,
             };
             self.disks[usize::from(disk)].room.take(write != 0);
-            self.spend_on_job(j, u64::from(write.count_ones().max(1)) * BLOCK as u64);
-            self.ask_member(j, member, JobStep::Column, request, out);
+            self.spend_on_job(job_id, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            self.ask_member(job_id, member, JobStep::Column, request, out);
         }
     }
 
     #[cold]
     pub(in crate::mirror) fn job_reply(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         step: JobStep,
         pending: Pending,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         job.out -= 1;
         let group = job.group;
         if job.stage == Stage::Left {
@@ -349,7 +359,7 @@ impl Mirror {
                     }));
                 }
                 if others.next != Version::ZERO && !job.failed {
-                    self.ask_digest(j, member, others.next, out);
+                    self.ask_digest(job_id, member, others.next, out);
                 }
             }
             (
@@ -399,16 +409,16 @@ impl Mirror {
             }
             _ => job.failed = true,
         }
-        self.run_job(j, out);
+        self.run_job(job_id, out);
     }
 
     /// Goes on with a job until it waits for an answer, or ends.
-    pub(super) fn run_job(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        while self.coding.jobs[j].works() {
-            let job = &mut self.coding.jobs[j];
+    pub(super) fn run_job(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        while self.coding.jobs[job_id].works() {
+            let job = &mut self.coding.jobs[job_id];
             job.failed |= self.phase != Phase::Serving;
             match (job.failed, job.out, job.stage) {
-                (true, ..) | (_, 0, Stage::Ending) => return self.end_job(j, out),
+                (true, ..) | (_, 0, Stage::Ending) => return self.end_job(job_id, out),
                 (_, 0, _) => job.at = self.now,
                 _ => return,
             }
@@ -422,19 +432,21 @@ impl Mirror {
                         continue;
                     }
                 }
-                self.advance_visit(j, out)
+                self.advance_visit(job_id, out)
             } else {
-                self.advance_mend(j, out)
+                self.advance_mend(job_id, out)
             }
         }
     }
 
-    fn end_job(&mut self, j: JobId, out: &mut Vec<Effect>) {
+    fn end_job(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
         // No guest may use the region while a replica can still change.
-        if self.coding.jobs[j].out > 0 && self.awaits_disk(j, |step| matches!(step, JobStep::Change { .. })) {
+        if self.coding.jobs[job_id].out > 0
+            && self.awaits_disk(job_id, |step| matches!(step, JobStep::Change { .. }))
+        {
             return;
         }
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
         self.sync_queue.end(job.is_paced());
         self.sync_queue.tasks_due = true;
@@ -443,7 +455,7 @@ impl Mirror {
         let has_sunk = job.visit.is_some() && !failed && job.members.iter().any(|member| member.is_changed);
         match job.visit.take() {
             Some(visit) => self.end_coding_visit(&visit, group, failed),
-            None => self.end_mend(j),
+            None => self.end_mend(job_id),
         }
         if self.has_group(group) {
             let state = &mut self.coding.groups[group];
@@ -457,8 +469,8 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn end_failed_jobs(&mut self, out: &mut Vec<Effect>) {
-        for j in self.coding.jobs.ids() {
-            self.run_job(j, out);
+        for job_id in self.coding.jobs.ids() {
+            self.run_job(job_id, out);
         }
     }
 

@@ -14,12 +14,12 @@ use crate::stripe::{Record, Urge};
 
 impl Mirror {
     /// Makes durable what the next step relies on.
-    pub(super) fn secure_visit(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let job = &mut self.coding.jobs[j];
+    pub(super) fn secure_visit(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let job = &mut self.coding.jobs[job_id];
         job.stage = Stage::Securing;
         let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
         let Visit {
-            place: (c, _),
+            place: (chunk_no, _),
             errand,
             replicas,
             ripens,
@@ -34,21 +34,21 @@ impl Mirror {
         let config = ripe.map_or(self.config.config, |ripe| ripe.config);
         if ripens && !planted::on(Bug::ShedBeforeFlush) {
             match is_batched {
-                true => self.join_batch(j, out),
+                true => self.join_batch(job_id, out),
                 false => (0..homes)
-                    .for_each(|member| self.ask_member(j, member, JobStep::Column, Request::Flush, out)),
+                    .for_each(|member| self.ask_member(job_id, member, JobStep::Column, Request::Flush, out)),
             }
         }
         if errand.urge == Urge::Leave && !goes_on && !planted::on(Bug::LiftedBeforeFlush) {
-            self.hold_replicas(j, out);
+            self.hold_replicas(job_id, out);
         }
         for slot in slots(replicas).filter(|_| sheds) {
             self.ask_replica(
-                j,
+                job_id,
                 slot,
                 JobStep::Replica,
                 Request::Guard {
-                    chunk: self.chunk_ref(c, slot),
+                    chunk: self.chunk_ref(chunk_no, slot),
                     config,
                 },
                 out,
@@ -56,9 +56,9 @@ impl Mirror {
         }
     }
 
-    pub(super) fn shed(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        self.coding.jobs[j].stage = Stage::Ending;
-        for (extent, record) in self.coding.jobs[j].visit().sheds.clone() {
+    pub(super) fn shed(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        self.coding.jobs[job_id].stage = Stage::Ending;
+        for (extent, record) in self.coding.jobs[job_id].visit().sheds.clone() {
             self.coding.counts.extents_shed += 1;
             self.coding.is_room_outdated = true;
             let none = Record {
@@ -66,11 +66,11 @@ impl Mirror {
                 ..record
             };
             // Discards may be waiting for the slots of zeros, which a merge would free later.
-            if self.coding.jobs[j].visit().may_merge && record.image.valid != 0 {
-                self.swap_record(j, extent, record.epoch, none, out);
+            if self.coding.jobs[job_id].visit().may_merge && record.image.valid != 0 {
+                self.swap_record(job_id, extent, record.epoch, none, out);
             } else {
-                self.touch_record(j, extent, record, out);
-                self.put_record(j, extent, none, (0, Payload::NONE), out);
+                self.touch_record(job_id, extent, record, out);
+                self.put_record(job_id, extent, none, (0, Payload::NONE), out);
             }
         }
     }
@@ -78,13 +78,13 @@ impl Mirror {
     /// Unlocks the region, and queues what follows.
     pub(super) fn end_coding_visit(&mut self, visit: &Visit, group: Group, failed: bool) {
         let Visit {
-            place: place @ (c, region),
+            place: place @ (chunk_no, region),
             errand,
             ..
         } = *visit;
         if visit.unconfirmed > 0 && !planted::on(Bug::ShedLeavesUnequal) {
-            self.unsettle(c, region);
-            self.chunks[c].intact &= !(1 << region);
+            self.unsettle(chunk_no, region);
+            self.chunks[chunk_no].intact &= !(1 << region);
         }
         let left = visit.records.iter().map(Vec::len).sum::<usize>() - visit.sheds.len();
         // The regions that are raised before the next tick share one flush.
@@ -137,8 +137,8 @@ impl Mirror {
                 self.earn_credit();
             }
         }
-        self.chunks[c].locked &= !(1 << region);
-        self.touch(c);
-        self.recheck_region(c, region);
+        self.chunks[chunk_no].locked &= !(1 << region);
+        self.touch(chunk_no);
+        self.recheck_region(chunk_no, region);
     }
 }

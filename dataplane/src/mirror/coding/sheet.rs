@@ -96,7 +96,7 @@ impl Sheet {
     }
 
     /// Whether two places are all good, and have the same bytes.
-    pub(super) fn are_equal(&self, a: usize, b: usize) -> bool {
-        self.good[a] & self.good[b] == BlockMask::MAX && self.bytes(a) == self.bytes(b)
+    pub(super) fn are_equal(&self, one: usize, other: usize) -> bool {
+        self.good[one] & self.good[other] == BlockMask::MAX && self.bytes(one) == self.bytes(other)
     }
 }

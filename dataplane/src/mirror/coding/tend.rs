@@ -24,11 +24,11 @@ impl Mirror {
     /// would take them for current.
     pub(in crate::mirror) fn drop_replaced_columns(
         &mut self,
-        d: u16,
+        disk_no: u16,
         sealed: &crate::replica::Sealed,
         out: &mut Vec<Effect>,
     ) {
-        if !self.disks[usize::from(d)].sealed {
+        if !self.disks[usize::from(disk_no)].sealed {
             return;
         }
         for found in sealed.chunks.iter().map(|held| held.chunk) {
@@ -42,7 +42,7 @@ impl Mirror {
                 && config.code.columns.homes(column).iter().any(replaces)
             {
                 self.send(
-                    d,
+                    disk_no,
                     found.incarnation,
                     Purpose::Drop,
                     Request::DropChunk(found),
@@ -119,14 +119,14 @@ impl Mirror {
             let (before, now) = (old.homes(column), new.homes(column));
             now.iter().for_each(|home| _ = self.disks.place(home.disk));
             for home in before {
-                let d = self.disks.known(home.disk);
-                if self.disks[usize::from(d)].sealed
+                let disk_no = self.disks.known(home.disk);
+                if self.disks[usize::from(disk_no)].sealed
                     && now
                         .iter()
                         .all(|other| (other.disk, other.incarnation) != (home.disk, home.incarnation))
                 {
                     self.send(
-                        d,
+                        disk_no,
                         home.incarnation,
                         Purpose::Drop,
                         Request::DropChunk(home.chunk_ref(self.config.id, column)),
@@ -204,8 +204,8 @@ impl Mirror {
     }
 
     /// Handles a disk that was sealed or lost.
-    pub(in crate::mirror) fn column_disk_changed(&mut self, d: usize) {
-        let (columns, uuid) = (self.config.code.columns.clone(), self.disks[d].uuid);
+    pub(in crate::mirror) fn column_disk_changed(&mut self, disk_no: usize) {
+        let (columns, uuid) = (self.config.code.columns.clone(), self.disks[disk_no].uuid);
         self.coding.is_room_outdated = true;
         if (self.bases.iter().flat_map(|base| base.columns.all_homes())).any(|(home, _)| home.disk == uuid) {
             self.doubt_bases();
@@ -416,8 +416,14 @@ impl Mirror {
         );
     }
 
-    fn ask_home(&mut self, group: Group, (n, home): (usize, Home), step: HomeStep, out: &mut Vec<Effect>) {
-        let column = group.first + n as u32;
+    fn ask_home(
+        &mut self,
+        group: Group,
+        (column_no, home): (usize, Home),
+        step: HomeStep,
+        out: &mut Vec<Effect>,
+    ) {
+        let column = group.first + column_no as u32;
         let chunk = home.chunk_ref(self.config.id, column);
         let (progress, request) = match step {
             HomeStep::Create => (Progress::Asked, Request::CreateChunk(chunk)),
@@ -432,7 +438,7 @@ impl Mirror {
                 },
             ),
         };
-        self.coding.groups[group].progress[n][usize::from(!home.is_whole())] = progress;
+        self.coding.groups[group].progress[column_no][usize::from(!home.is_whole())] = progress;
         self.coding.groups.asking += 1;
         let purpose = Purpose::Home {
             column,

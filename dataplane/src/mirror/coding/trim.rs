@@ -52,8 +52,8 @@ impl Mirror {
     /// Data from before the code is in epoch zero. A change in that epoch reaches the newest record of its extent, so it needs no second
     /// slot. While the volume has a code only whole extents are changed so: no change in epoch one can then be under way beside them.
     #[inline(never)]
-    pub(in crate::mirror) fn coded_epoch(&self, p: PieceId) -> Version {
-        let (piece, code) = (&self.pieces[p], &self.config.code);
+    pub(in crate::mirror) fn coded_epoch(&self, piece_id: PieceId) -> Version {
+        let (piece, code) = (&self.pieces[piece_id], &self.config.code);
         let is_in_place = || match piece.kind {
             _ if code.scheme.is_none() && code.columns.group(piece.chunk.0).is_none() => true,
             _ if usize::from(piece.count) != BLOCKS_PER_EXTENT || piece.covers => false,
@@ -71,22 +71,22 @@ impl Mirror {
     }
 
     /// Decides about the discard of a whole extent in a row with stripes.
-    pub(super) fn plan_trim(&mut self, p: PieceId, group: Group, out: &mut Vec<Effect>) -> Trim {
-        let (c, region) = self.pieces[p].place();
-        let (extent, k) = (self.pieces[p].extent, group.scheme.data() as u16);
+    pub(super) fn plan_trim(&mut self, piece_id: PieceId, group: Group, out: &mut Vec<Effect>) -> Trim {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let (extent, k) = (self.pieces[piece_id].extent, group.scheme.data() as u16);
         let (first, mut waits) = (extent / k * k, false);
         for other in first..first + k {
-            waits |= self.probe_for_discard((c, other), out);
+            waits |= self.probe_for_discard((chunk_no, other), out);
         }
         if waits {
             return Trim::AwaitDisks;
         }
-        let holes = self.holes_beneath((c, first), group.scheme);
+        let holes = self.holes_beneath((chunk_no, first), group.scheme);
         if holes >> (extent - first) & 1 == 0 {
             return Trim::Skip;
         }
         if !self.config.history.retained.is_empty() || !self.cuts.open.is_empty() {
-            return if self.pieces[p].hides && self.can_mend(group) {
+            return if self.pieces[piece_id].hides && self.can_mend(group) {
                 Trim::Paced
             } else {
                 Trim::Skip
@@ -101,7 +101,7 @@ impl Mirror {
                 false => Trim::Skip,
             };
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         let rooms = || {
             let targets = slots(chunk.targets(region).1);
             targets.map(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].room)
@@ -110,19 +110,19 @@ impl Mirror {
             self.ask_for_room(out);
             return Trim::AwaitDisks;
         }
-        if self.can_code(c) && self.replicas_have_room(c) {
+        if self.can_code(chunk_no) && self.replicas_have_room(chunk_no) {
             return Trim::Paced;
         }
-        match self.freeable(c) {
+        match self.freeable(chunk_no) {
             _ if holes != group.scheme.data_mask() => Trim::Skip,
-            _ if self.epoch != Version(1) || !self.discards_stripe(p, group) => Trim::Skip,
+            _ if self.epoch != Version(1) || !self.discards_stripe(piece_id, group) => Trim::Skip,
             None if rooms().any(|room| room.is_short()) => match self.is_freeable_soon(group) {
                 true => Trim::AwaitDisks,
                 // The zeros would keep their slots until the column is back.
                 false => Trim::Skip,
             },
             // The last slots go to one stripe after the other, since one that is half hidden returns none.
-            _ if rooms().any(|room| room.for_trims <= SCARCE) && self.has_earlier_stripe(p, group) => {
+            _ if rooms().any(|room| room.for_trims <= SCARCE) && self.has_earlier_stripe(piece_id, group) => {
                 Trim::AwaitRoom
             }
             _ if rooms().all(|room| room.for_trims > 0) => Trim::Now,
@@ -132,19 +132,19 @@ impl Mirror {
     }
 
     /// The extents of the stripe that begins here in which no base has data, as far as that is known.
-    pub(super) fn holes_beneath(&self, (c, first): (ChunkNo, u16), scheme: Scheme) -> ColumnMask {
+    pub(super) fn holes_beneath(&self, (chunk_no, first): (ChunkNo, u16), scheme: Scheme) -> ColumnMask {
         those(scheme.data_mask(), |n| {
-            self.is_hole((c, first + n as u16)) == Some(true)
+            self.is_hole((chunk_no, first + n as u16)) == Some(true)
         })
     }
 
     /// Whether a visit has to leave its present stripe until the bases have answered. It might code zeros that hide nothing, and
     /// those would count as data from then on.
-    pub(super) fn awaits_bases(&mut self, j: JobId, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn awaits_bases(&mut self, job_id: JobId, out: &mut Vec<Effect>) -> bool {
         let mut waits = false;
-        for n in members(self.coding.jobs[j].group.scheme.data_mask()) {
-            let (extent, visit) = (self.extent_above(j, n), self.coding.jobs[j].visit());
-            let (c, records) = (
+        for n in members(self.coding.jobs[job_id].group.scheme.data_mask()) {
+            let (extent, visit) = (self.extent_above(job_id, n), self.coding.jobs[job_id].visit());
+            let (chunk_no, records) = (
                 visit.place.0,
                 &visit.records[usize::from(extent) % EXTENTS_PER_REGION],
             );
@@ -152,7 +152,7 @@ impl Mirror {
                 .iter()
                 .any(|record| record.image.valid | record.image.lost == 0);
             if has_zeros && visit.errand.urge != Urge::Leave {
-                waits |= self.probe_in_background((c, extent), out).is_none();
+                waits |= self.probe_in_background((chunk_no, extent), out).is_none();
             }
         }
         waits
@@ -177,20 +177,20 @@ impl Mirror {
     /// Handles a discard that no replica had a slot for. Another volume may have just taken them, so it is planned once more. After
     /// that it leaves the data.
     #[cold]
-    pub(in crate::mirror) fn discard_refused(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let piece = &mut self.pieces[p];
+    pub(in crate::mirror) fn discard_refused(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let piece = &mut self.pieces[piece_id];
         if !std::mem::take(&mut piece.covers) || std::mem::replace(&mut piece.has_failed, true) {
             (piece.covers, piece.hides) = (false, false);
-            return self.finish(p, None, out);
+            return self.finish(piece_id, None, out);
         }
         self.disks.iter_mut().for_each(|disk| disk.room.known_until = 0);
-        self.wait_for_coding(p);
+        self.wait_for_coding(piece_id);
     }
 
     /// Whether the same operation has an unsent piece for an earlier stripe of this chunk. Pieces in unsettled regions do not count:
     /// their resync may need the room that later stripes free.
-    fn has_earlier_stripe(&self, p: PieceId, group: Group) -> bool {
-        let (piece, k) = (&self.pieces[p], group.scheme.data() as u16);
+    fn has_earlier_stripe(&self, piece_id: PieceId, group: Group) -> bool {
+        let (piece, k) = (&self.pieces[piece_id], group.scheme.data() as u16);
         let mut others = self
             .pieces
             .ids()
@@ -205,8 +205,8 @@ impl Mirror {
     }
 
     /// Whether the operation of a piece has all extents of its stripe.
-    fn discards_stripe(&self, p: PieceId, group: Group) -> bool {
-        let (piece, k) = (&self.pieces[p], u64::from(group.scheme.data()));
+    fn discards_stripe(&self, piece_id: PieceId, group: Group) -> bool {
+        let (piece, k) = (&self.pieces[piece_id], u64::from(group.scheme.data()));
         let (op, first) = (&self.ops[piece.op as usize], u64::from(piece.extent) / k * k);
         let address = |extent| {
             self.config
@@ -218,9 +218,9 @@ impl Mirror {
     }
 
     /// Counts the slots that the zeros of a piece may take, and lets further discards wait for their return.
-    pub(super) fn count_cover(&mut self, (c, region): (ChunkNo, u8)) {
+    pub(super) fn count_cover(&mut self, (chunk_no, region): (ChunkNo, u8)) {
         self.coding.frees_until = self.now + STALL_MS;
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         for slot in slots(chunk.targets(region).1) {
             let disk = chunk.slots[usize::from(slot)].disk;
             self.disks[usize::from(disk)].room.take_for_trim();
@@ -228,12 +228,12 @@ impl Mirror {
     }
 
     /// The zeros above stripes that a disk has not answered, where they matter. It may tell its room before they have their slots.
-    pub(super) fn covers_in_flight(&self, d: usize) -> u64 {
+    pub(super) fn covers_in_flight(&self, disk_no: usize) -> u64 {
         let covers = |pending: &&Pending| {
-            usize::from(pending.disk) == d
+            usize::from(pending.disk) == disk_no
                 && matches!(pending.purpose, Purpose::Piece { piece, .. } if self.pieces[piece].covers)
         };
-        match self.disks[d].room.is_short() {
+        match self.disks[disk_no].room.is_short() {
             true => self.requests.iter().filter(covers).count() as u64,
             false => 0,
         }
@@ -254,8 +254,8 @@ impl Mirror {
     }
 
     /// The group of a chunk, if its discarded stripes can be removed.
-    pub(super) fn freeable(&self, c: ChunkNo) -> Option<Group> {
-        let group = self.config.code.columns.group(c.0)?;
+    pub(super) fn freeable(&self, chunk_no: ChunkNo) -> Option<Group> {
+        let group = self.config.code.columns.group(chunk_no.0)?;
         // A column whose promotion is undecided may be whole, and a clone may read a stale replica.
         let is_undecided =
             (self.proposed.iter()).any(|proposal| matches!(proposal.change, Change::Columns(_)));
@@ -266,47 +266,53 @@ impl Mirror {
     /// The regions of a chunk beneath which no column has a part of a stripe.
     ///
     /// An earlier owner may have begun a stripe on just those columns that this one has never seen. The mirror hides it then.
-    pub(in crate::mirror) fn bare_regions(&self, c: ChunkNo) -> u64 {
-        self.config.code.columns.group(c.0).map_or(u64::MAX, |group| {
-            let striped = group.scheme.regions(c.0, self.coding.groups[group].rows());
-            match self.config.code.columns.is_new(group) {
-                true => !striped,
-                false => !striped & !self.coding.heat.unsurveyed(c),
-            }
-        })
+    pub(in crate::mirror) fn bare_regions(&self, chunk_no: ChunkNo) -> u64 {
+        self.config
+            .code
+            .columns
+            .group(chunk_no.0)
+            .map_or(u64::MAX, |group| {
+                let striped = group.scheme.regions(chunk_no.0, self.coding.groups[group].rows());
+                match self.config.code.columns.is_new(group) {
+                    true => !striped,
+                    false => !striped & !self.coding.heat.unsurveyed(chunk_no),
+                }
+            })
     }
 
     /// Queues the regions of a chunk that may have zeros to free, as far as these can be freed now. Returns whether none is left.
-    pub(super) fn free_trimmed(&mut self, c: ChunkNo) -> bool {
-        let group = self.config.code.columns.group(c.0);
+    pub(super) fn free_trimmed(&mut self, chunk_no: ChunkNo) -> bool {
+        let group = self.config.code.columns.group(chunk_no.0);
         if group.is_some_and(|group| self.has_all_columns(group)) {
-            self.coding.heat.survey(c);
+            self.coding.heat.survey(chunk_no);
         }
         let is_off = group.is_none() && self.config.code.scheme.is_none();
         if is_off || self.coding.heat.is_tight() {
-            self.coding.heat.search(c);
+            self.coding.heat.search(chunk_no);
         }
-        let trimmed = self.coding.heat.trimmed(c);
+        let trimmed = self.coding.heat.trimmed(chunk_no);
         if trimmed == 0 {
             return true;
         }
-        let (swept, visited) = match self.can_code(c) {
+        let (swept, visited) = match self.can_code(chunk_no) {
             _ if self.sweeps.len() + self.coding.heat.errands() > QUEUED_MAX => (0, 0),
             true => (0, trimmed),
             false => (
-                trimmed & self.bare_regions(c),
-                self.freeable(c).map_or(0, |_| trimmed),
+                trimmed & self.bare_regions(chunk_no),
+                self.freeable(chunk_no).map_or(0, |_| trimmed),
             ),
         };
         for region in 0..REGIONS_PER_CHUNK as u8 {
             if swept >> region & 1 != 0 {
-                self.sweep_region(c, region);
+                self.sweep_region(chunk_no, region);
             } else if visited >> region & 1 != 0 {
-                self.coding.heat.add(self.now, (c, region), Urge::Tidy.into());
+                self.coding
+                    .heat
+                    .add(self.now, (chunk_no, region), Urge::Tidy.into());
             }
         }
         let left = trimmed & !(swept | visited);
-        self.coding.heat.set_trimmed(c, left);
+        self.coding.heat.set_trimmed(chunk_no, left);
         left == 0
     }
 }

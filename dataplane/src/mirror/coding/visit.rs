@@ -27,23 +27,24 @@ impl Mirror {
     /// Continues a task whose replicas are equal. Returns whether a job has taken over its lock.
     pub(in crate::mirror) fn begin_visit(
         &mut self,
-        t: TaskId,
+        task_id: TaskId,
         errand: Errand,
         out: &mut Vec<Effect>,
     ) -> bool {
-        let task = &self.tasks[t];
-        let place @ (c, region) = (task.chunk, task.region);
-        if task.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(c)) {
+        let task = &self.tasks[task_id];
+        let place @ (chunk_no, region) = (task.chunk, task.region);
+        if task.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(chunk_no)) {
             // What the mirror lacks here is lost, whatever lies beneath.
-            if !self.is_uncovered(c) {
+            if !self.is_uncovered(chunk_no) {
                 self.has_left(place);
             }
             return false;
         }
         // A sink would keep one of several copies before anybody has chosen.
         let is_unsure = task.in_doubt != 0 || task.has_overflowed || !self.divergences().is_empty();
-        let is_free = |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(c.0, region) & 1 == 0;
-        let chunk = &self.chunks[c];
+        let is_free =
+            |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(chunk_no.0, region) & 1 == 0;
+        let chunk = &self.chunks[chunk_no];
         let is_same = task.members == chunk.in_sync | chunk.active & !chunk.lost;
         let unripe = self.coding.groups.unripe.oldest();
         let is_early = errand
@@ -55,7 +56,7 @@ impl Mirror {
         let may_merge =
             is_batched && task.merge_max > 0 && task.given_up == 0 && task.members == task.in_sync;
         let Some(group) = self
-            .group_for(c, errand.urge)
+            .group_for(chunk_no, errand.urge)
             .filter(is_free)
             .filter(|_| is_same && !is_unsure && !is_early)
         else {
@@ -66,11 +67,11 @@ impl Mirror {
             self.retry_visit(place, errand);
             return false;
         };
-        let j = self.begin_job(group, group.scheme.row(c.0, region), Cause::Sweep, out);
-        if self.tasks[t].verifies_next && !self.is_hopeless(j, Trouble::Coding) {
+        let job_id = self.begin_job(group, group.scheme.row(chunk_no.0, region), Cause::Sweep, out);
+        if self.tasks[task_id].verifies_next && !self.is_hopeless(job_id, Trouble::Coding) {
             self.check_region(place);
         }
-        let (job, task) = (&mut self.coding.jobs[j], &mut self.tasks[t]);
+        let (job, task) = (&mut self.coding.jobs[job_id], &mut self.tasks[task_id]);
         let count = EXTENTS_PER_REGION / group.scheme.data() as usize;
         let first = usize::from(region) * count % EXTENTS_PER_REGION;
         job.stripes = first..first + count;
@@ -92,16 +93,16 @@ impl Mirror {
             is_postponed: false,
             lacks_room: false,
         }));
-        self.run_job(j, out);
+        self.run_job(job_id, out);
         true
     }
 
-    pub(super) fn advance_visit(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let job = &self.coding.jobs[j];
+    pub(super) fn advance_visit(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let job = &self.coding.jobs[job_id];
         if job.stage == Stage::Digesting && job.members.iter().any(|member| member.in_doubt) {
             // The repair of the row may need the room that the visit frees.
             let is_full = !self.columns_have_room(job.group);
-            let job = &mut self.coding.jobs[j];
+            let job = &mut self.coding.jobs[job_id];
             job.surprised = true;
             if !is_full || job.visit().errand.urge == Urge::Leave {
                 job.failed = true;
@@ -109,19 +110,19 @@ impl Mirror {
             }
             (job.visit().errand, job.visit().is_postponed) = (Urge::Trim.into(), true);
         }
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         match job.stage {
-            Stage::Digesting | Stage::Writing if job.stripes.is_empty() => self.secure_visit(j, out),
-            Stage::Digesting | Stage::Writing => self.begin_stripes(j, out),
-            Stage::Reading => self.end_stripes(j, out),
-            _ => self.shed(j, out),
+            Stage::Digesting | Stage::Writing if job.stripes.is_empty() => self.secure_visit(job_id, out),
+            Stage::Digesting | Stage::Writing => self.begin_stripes(job_id, out),
+            Stage::Reading => self.end_stripes(job_id, out),
+            _ => self.shed(job_id, out),
         }
     }
 
     /// Calls `step` with each stripe of the round as the present one, and with its plan.
-    fn for_each_stripe(&mut self, j: JobId, mut step: impl FnMut(&mut Self, Plan)) {
-        self.in_round(j, |mirror| {
-            let job = &mut mirror.coding.jobs[j];
+    fn for_each_stripe(&mut self, job_id: JobId, mut step: impl FnMut(&mut Self, Plan)) {
+        self.in_round(job_id, |mirror| {
+            let job = &mut mirror.coding.jobs[job_id];
             let stripe = job.stripes.start;
             let plan = job.visit().plans[stripe];
             step(mirror, plan);
@@ -129,57 +130,57 @@ impl Mirror {
     }
 
     /// Plans a round, and reads what it needs. Adjacent extents are asked for in a row, so that their disk can join the reads.
-    fn begin_stripes(&mut self, j: JobId, out: &mut Vec<Effect>) {
+    fn begin_stripes(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
         let Visit {
-            place: (c, _),
+            place: (chunk_no, _),
             replicas,
             is_batched,
             ..
-        } = *self.coding.jobs[j].visit();
+        } = *self.coding.jobs[job_id].visit();
         let sources = self
-            .least_loaded(c, replicas)
+            .least_loaded(chunk_no, replicas)
             .filter(|_| is_batched)
             .map_or(replicas, |slot| 1 << slot);
-        self.for_each_stripe(j, |mirror, _| mirror.plan_stripe(j, sources, out));
-        let columns = self.coding.jobs[j].group.scheme.mask();
-        self.for_each_stripe(j, |mirror, plan| {
+        self.for_each_stripe(job_id, |mirror, _| mirror.plan_stripe(job_id, sources, out));
+        let columns = self.coding.jobs[job_id].group.scheme.mask();
+        self.for_each_stripe(job_id, |mirror, plan| {
             if matches!(plan.step, Step::Shed(extents) if extents & stripe::filled(plan.version) != 0) {
-                mirror.read_parts(j, columns, out);
+                mirror.read_parts(job_id, columns, out);
             }
         });
     }
 
     /// Takes the steps of a round, unless a lift has more to read.
-    fn end_stripes(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        self.for_each_stripe(j, |mirror, plan| {
+    fn end_stripes(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        self.for_each_stripe(job_id, |mirror, plan| {
             if let Step::Lift(extents) = plan.step {
-                mirror.fetch(j, extents & stripe::filled(plan.version), out);
+                mirror.fetch(job_id, extents & stripe::filled(plan.version), out);
             }
         });
-        if self.coding.jobs[j].out > 0 {
+        if self.coding.jobs[job_id].out > 0 {
             return;
         }
-        self.for_each_stripe(j, |mirror, plan| match plan.step {
-            Step::Lift(extents) => mirror.lift(j, &plan, extents, out),
-            Step::Sink(filled) => mirror.sink(j, &plan, filled, out),
-            Step::Shed(extents) => mirror.prove(j, &plan, extents, out),
+        self.for_each_stripe(job_id, |mirror, plan| match plan.step {
+            Step::Lift(extents) => mirror.lift(job_id, &plan, extents, out),
+            Step::Sink(filled) => mirror.sink(job_id, &plan, filled, out),
+            Step::Shed(extents) => mirror.prove(job_id, &plan, extents, out),
             Step::Stay | Step::Mend => {}
         });
-        self.coding.jobs[j].end_stripe();
+        self.coding.jobs[job_id].end_stripe();
     }
 
     /// The index in its chunk of an extent of the present stripe.
-    pub(super) fn extent_above(&self, j: JobId, extent: usize) -> u16 {
-        let job = &self.coding.jobs[j];
+    pub(super) fn extent_above(&self, job_id: JobId, extent: usize) -> u16 {
+        let job = &self.coding.jobs[job_id];
         (job.extent() * job.group.scheme.data() as u16 + extent as u16) % crate::ids::EXTENTS_PER_CHUNK as u16
     }
 
-    fn next_plan(&mut self, j: JobId) -> Plan {
+    fn next_plan(&mut self, job_id: JobId) -> Plan {
         let (views, first) = (
             self.views(),
-            usize::from(self.extent_above(j, 0)) % EXTENTS_PER_REGION,
+            usize::from(self.extent_above(job_id, 0)) % EXTENTS_PER_REGION,
         );
-        let job = &self.coding.jobs[j];
+        let job = &self.coding.jobs[job_id];
         let (scheme, visit) = (
             job.group.scheme,
             job.visit.as_ref().expect("the job should be a visit"),
@@ -221,12 +222,12 @@ impl Mirror {
             records: &visit.records[first..],
             views: &views,
             has_base,
-            holes: self.holes_beneath((visit.place.0, self.extent_above(j, 0)), scheme),
+            holes: self.holes_beneath((visit.place.0, self.extent_above(job_id, 0)), scheme),
         }
         .plan(visit.errand.urge);
         if is_leaving && plan.step == Step::Stay {
             let damaged = crate::code::those(stripe::filled(plan.version), |extent| {
-                !self.salvageable(j, &plan, extent).is_empty()
+                !self.salvageable(job_id, &plan, extent).is_empty()
             });
             if damaged != 0 {
                 plan.step = Step::Lift(damaged);
@@ -236,58 +237,67 @@ impl Mirror {
     }
 
     /// The records of an extent that have lost blocks, if a salvage serves those from the present stripe.
-    fn salvageable(&self, j: JobId, plan: &Plan, extent: usize) -> Vec<Record> {
-        let visit = self.coding.jobs[j]
+    fn salvageable(&self, job_id: JobId, plan: &Plan, extent: usize) -> Vec<Record> {
+        let visit = self.coding.jobs[job_id]
             .visit
             .iter()
             .filter(|visit| self.is_uncovered(visit.place.0));
-        let e = usize::from(self.extent_above(j, extent)) % EXTENTS_PER_REGION;
+        let extent_no = usize::from(self.extent_above(job_id, extent)) % EXTENTS_PER_REGION;
         let lies_above = |epoch| {
             let views = self.views();
             let mut showing = views.iter().filter(|view| view.shows(epoch)).peekable();
             showing.peek().is_some() && showing.all(|view| view.shows(plan.epoch))
         };
-        let records = visit.flat_map(|visit| &visit.records[e]).copied();
+        let records = visit.flat_map(|visit| &visit.records[extent_no]).copied();
         records
             .filter(|record| record.image.lost != 0 && lies_above(record.epoch))
             .collect()
     }
 
     /// Fills the lost blocks of one record from the stripe, so that they stay readable when that is dropped.
-    fn refill(&mut self, j: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
-        let good = self.coding.jobs[j].sheet.good[extent];
-        let records = self.salvageable(j, plan, extent);
+    fn refill(&mut self, job_id: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) {
+        let good = self.coding.jobs[job_id].sheet.good[extent];
+        let records = self.salvageable(job_id, plan, extent);
         let Some(mut record) = records
             .iter()
             .copied()
             .find(|record| record.image.lost & good != 0)
         else {
-            if !records.is_empty() && !self.is_hopeless(j, Trouble::Leaving) {
-                self.await_repair(j);
+            if !records.is_empty() && !self.is_hopeless(job_id, Trouble::Leaving) {
+                self.await_repair(job_id);
             }
             return;
         };
         record.image.version = self.next_version(out);
-        let (job, write) = (&mut self.coding.jobs[j], record.image.lost & good);
+        let (job, write) = (&mut self.coding.jobs[job_id], record.image.lost & good);
         job.sheet.describe(extent, write, &mut record.image);
         job.visit().goes_on = true;
         let data = job.sheet.payload(extent, 0);
-        self.put_record(j, self.extent_above(j, extent), record, (write, data), out);
+        self.put_record(
+            job_id,
+            self.extent_above(job_id, extent),
+            record,
+            (write, data),
+            out,
+        );
     }
 
     /// Plans the present stripe, and reads the twins that its step needs from one of these replicas.
-    fn plan_stripe(&mut self, j: JobId, sources: u8, out: &mut Vec<Effect>) {
-        let waits = self.awaits_bases(j, out);
-        let plan = self.next_plan(j);
-        let (group, c) = (self.coding.jobs[j].group, self.coding.jobs[j].visit().place.0);
+    fn plan_stripe(&mut self, job_id: JobId, sources: u8, out: &mut Vec<Effect>) {
+        let waits = self.awaits_bases(job_id, out);
+        let plan = self.next_plan(job_id);
+        let (group, chunk_no) = (
+            self.coding.jobs[job_id].group,
+            self.coding.jobs[job_id].visit().place.0,
+        );
         let has_room = match plan.step {
-            Step::Lift(_) => self.replicas_have_room(c),
+            Step::Lift(_) => self.replicas_have_room(chunk_no),
             Step::Sink(filled) if filled & !stripe::filled(plan.version) != 0 => {
                 self.columns_have_room(group)
             }
             // A torn stripe lacks records, which need slots.
             Step::Sink(filled) if filled != 0 => {
-                let (job, stored) = (&self.coding.jobs[j], filled | group.scheme.parity_mask());
+                let (job, stored) = (&self.coding.jobs[job_id], filled | group.scheme.parity_mask());
                 job.members.iter().enumerate().all(|(n, member)| {
                     stored >> member.column & 1 == 0
                         || job.parts().iter().any(|part| part.member == n)
@@ -296,7 +306,7 @@ impl Mirror {
             }
             _ => true,
         };
-        let (job, turn) = (&mut self.coding.jobs[j], self.coding.groups[group].turn);
+        let (job, turn) = (&mut self.coding.jobs[job_id], self.coding.groups[group].turn);
         job.begin_stripe(plan.version);
         let (n, visit) = (job.stripes.start, job.visit());
         visit.plans[n] = plan;
@@ -305,7 +315,7 @@ impl Mirror {
             .ripe
             .is_some_and(|ripe| ripe.turn == turn && plan.version <= ripe.version);
         match plan.step {
-            Step::Mend => self.coding.jobs[j].surprised |= self.await_repair(j),
+            Step::Mend => self.coding.jobs[job_id].surprised |= self.await_repair(job_id),
             _ if waits => (visit.is_postponed, visit.plans[n].step) = (true, Step::Stay),
             Step::Stay => {}
             _ if !has_room => {
@@ -314,16 +324,16 @@ impl Mirror {
             Step::Shed(_) if !is_ripe && plan.version != Version::ZERO => {
                 (visit.ripens, visit.plans[n].step) = (true, Step::Stay)
             }
-            Step::Lift(_) => _ = self.has_sheet(j),
+            Step::Lift(_) => _ = self.has_sheet(job_id),
             Step::Sink(filled) => {
                 if !planted::on(Bug::SinkBeforeHold) {
-                    self.hold_replicas(j, out);
+                    self.hold_replicas(job_id, out);
                 }
-                self.read_twins(j, &plan, filled, (sources, 0), out);
+                self.read_twins(job_id, &plan, filled, (sources, 0), out);
             }
             Step::Shed(extents) => {
                 self.read_twins(
-                    j,
+                    job_id,
                     &plan,
                     extents & stripe::filled(plan.version),
                     (sources, MIRROR),
@@ -335,22 +345,22 @@ impl Mirror {
 
     pub(super) fn ask_replica(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         slot: u8,
         step: JobStep,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         job.out += 1;
-        let c = job.visit().place.0;
-        self.send_slot(c, slot, Purpose::Job { job: j, step }, request, out);
+        let chunk_no = job.visit().place.0;
+        self.send_slot(chunk_no, slot, Purpose::Job { job: job_id, step }, request, out);
     }
 
     /// Makes the records of the region durable as they were when the visit began.
-    pub(super) fn hold_replicas(&mut self, j: JobId, out: &mut Vec<Effect>) {
-        let visit = self.coding.jobs[j].visit();
-        let (c, is_batched) = (visit.place.0, visit.is_batched);
+    pub(super) fn hold_replicas(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
+        let visit = self.coding.jobs[job_id].visit();
+        let (chunk_no, is_batched) = (visit.place.0, visit.is_batched);
         let is_stable = |record: &Record| record.image.version <= self.flushes.stable();
         if std::mem::replace(&mut visit.is_held, true)
             || is_batched && visit.records.iter().flatten().all(is_stable)
@@ -364,9 +374,9 @@ impl Mirror {
             self.flushes.want_round(self.now);
         }
         for slot in slots(replicas) {
-            let there = &self.chunks[c].slots[usize::from(slot)];
+            let there = &self.chunks[chunk_no].slots[usize::from(slot)];
             if there.last_write > self.disks[usize::from(there.disk)].flushed_to {
-                self.ask_replica(j, slot, JobStep::Replica, Request::Flush, out);
+                self.ask_replica(job_id, slot, JobStep::Replica, Request::Flush, out);
             }
         }
     }
@@ -374,33 +384,35 @@ impl Mirror {
     /// Reads the twins of these extents into the places from `to` on.
     fn read_twins(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         plan: &Plan,
         extents: ColumnMask,
         (sources, to): (u8, usize),
         out: &mut Vec<Effect>,
     ) {
-        if extents == 0 || !self.has_sheet(j) {
+        if extents == 0 || !self.has_sheet(job_id) {
             return;
         }
-        let c = self.coding.jobs[j].visit().place.0;
+        let chunk_no = self.coding.jobs[job_id].visit().place.0;
         for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
-            let slot = self.least_loaded(c, sources).expect("a chunk has replicas");
+            let slot = self
+                .least_loaded(chunk_no, sources)
+                .expect("a chunk has replicas");
             let span = Span {
-                chunk: self.chunk_ref(c, slot),
-                extent: self.extent_above(j, extent),
+                chunk: self.chunk_ref(chunk_no, slot),
+                extent: self.extent_above(job_id, extent),
                 first: 0,
                 count: BLOCKS_PER_EXTENT as u8,
             };
-            let data = self.coding.jobs[j].sheet.payload(to + extent, 0);
+            let data = self.coding.jobs[job_id].sheet.payload(to + extent, 0);
             let step = JobStep::Mirror {
-                stripe: self.coding.jobs[j].stripes.start as u8,
+                stripe: self.coding.jobs[job_id].stripes.start as u8,
                 place: (to + extent) as u8,
                 valid: twin.image.valid,
             };
-            self.spend_on_job(j, EXTENT as u64);
+            self.spend_on_job(job_id, EXTENT as u64);
             self.ask_replica(
-                j,
+                job_id,
                 slot,
                 step,
                 Request::Read {
@@ -415,19 +427,19 @@ impl Mirror {
     }
 
     /// Has a visit that meets damage repeated. Returns false if that is in vain: the region then waits for a write or the scrub.
-    fn await_repair(&mut self, j: JobId) -> bool {
-        let waits =
-            self.coding.jobs[j].visit().errand.urge == Urge::Leave || !self.is_hopeless(j, Trouble::Coding);
-        self.coding.jobs[j].visit().is_postponed |= waits;
+    fn await_repair(&mut self, job_id: JobId) -> bool {
+        let waits = self.coding.jobs[job_id].visit().errand.urge == Urge::Leave
+            || !self.is_hopeless(job_id, Trouble::Coding);
+        self.coding.jobs[job_id].visit().is_postponed |= waits;
         waits
     }
 
     /// Whether the twins that were read are good. If not, they are repaired first.
-    fn are_twins_good(&mut self, j: JobId, extents: ColumnMask, from: usize) -> bool {
-        let job = &mut self.coding.jobs[j];
+    fn are_twins_good(&mut self, job_id: JobId, extents: ColumnMask, from: usize) -> bool {
+        let job = &mut self.coding.jobs[job_id];
         let are_good = members(extents).all(|extent| job.sheet.good[from + extent] == BlockMask::MAX);
         let place = job.visit().place;
-        if !are_good && self.await_repair(j) {
+        if !are_good && self.await_repair(job_id) {
             self.check_region(place);
         }
         are_good
@@ -436,20 +448,20 @@ impl Mirror {
     /// Puts a record on all replicas.
     pub(super) fn put_record(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         extent: u16,
         Record { epoch, image }: Record,
         (write, data): (BlockMask, Payload),
         out: &mut Vec<Effect>,
     ) {
         let Visit {
-            place: (c, _),
+            place: (chunk_no, _),
             replicas,
             ..
-        } = *self.coding.jobs[j].visit();
+        } = *self.coding.jobs[job_id].visit();
         for slot in slots(replicas) {
             let request = Request::Install {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 extent,
                 epoch,
                 ordered: true,
@@ -458,18 +470,27 @@ impl Mirror {
                 write,
                 data,
             };
-            let disk = self.chunks[c].slots[usize::from(slot)].disk;
+            let disk = self.chunks[chunk_no].slots[usize::from(slot)].disk;
             self.disks[usize::from(disk)].room.take(data != Payload::NONE);
-            self.coding.jobs[j].visit().unconfirmed += 1;
-            self.spend_on_job(j, u64::from(write.count_ones().max(1)) * BLOCK as u64);
-            self.ask_replica(j, slot, JobStep::Change { chunk: c, slot }, request, out);
+            self.coding.jobs[job_id].visit().unconfirmed += 1;
+            self.spend_on_job(job_id, u64::from(write.count_ones().max(1)) * BLOCK as u64);
+            self.ask_replica(
+                job_id,
+                slot,
+                JobStep::Change {
+                    chunk: chunk_no,
+                    slot,
+                },
+                request,
+                out,
+            );
         }
     }
 
     /// Replaces the record of the epoch `older` on all replicas. They change only their journals before they answer.
     pub(super) fn swap_record(
         &mut self,
-        j: JobId,
+        job_id: JobId,
         extent: u16,
         older: Version,
         Record { epoch, mut image }: Record,
@@ -477,13 +498,13 @@ impl Mirror {
     ) {
         image.version = self.next_version(out);
         let Visit {
-            place: (c, _),
+            place: (chunk_no, _),
             replicas,
             ..
-        } = *self.coding.jobs[j].visit();
+        } = *self.coding.jobs[job_id].visit();
         for slot in slots(replicas) {
             let request = Request::Merge {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 extent,
                 epoch,
                 older,
@@ -491,15 +512,27 @@ impl Mirror {
                 write: 0,
                 data: Payload::NONE,
             };
-            self.coding.jobs[j].visit().unconfirmed += 1;
-            self.spend_on_job(j, if epoch == older { BLOCK as u64 } else { RAISE_BYTES });
-            self.ask_replica(j, slot, JobStep::Change { chunk: c, slot }, request, out);
+            self.coding.jobs[job_id].visit().unconfirmed += 1;
+            self.spend_on_job(job_id, if epoch == older { BLOCK as u64 } else { RAISE_BYTES });
+            self.ask_replica(
+                job_id,
+                slot,
+                JobStep::Change {
+                    chunk: chunk_no,
+                    slot,
+                },
+                request,
+                out,
+            );
         }
     }
 
     /// Moves a twin out of epoch zero without copying it: its lift and the merge that would follow, in one step. Returns whether it did.
-    fn raise(&mut self, j: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) -> bool {
-        let (above, visit) = (self.extent_above(j, extent), self.coding.jobs[j].visit());
+    fn raise(&mut self, job_id: JobId, plan: &Plan, extent: usize, out: &mut Vec<Effect>) -> bool {
+        let (above, visit) = (
+            self.extent_above(job_id, extent),
+            self.coding.jobs[job_id].visit(),
+        );
         let is_ready = |Record { epoch, image }: &Record| {
             *epoch == Version::ZERO && image.valid != 0 && image.version <= self.flushes.stable()
         };
@@ -512,40 +545,47 @@ impl Mirror {
         (visit.goes_on, visit.has_raised) = (true, true);
         let (Record { epoch, .. }, missing) = plan.lifted(extent);
         image.zero |= missing;
-        self.swap_record(j, above, Version::ZERO, Record { epoch, image }, out);
+        self.swap_record(job_id, above, Version::ZERO, Record { epoch, image }, out);
         true
     }
 
     /// Gives a record a new version, so that it counts as written after its stripe, and its region stays dirty.
-    pub(super) fn touch_record(&mut self, j: JobId, extent: u16, mut record: Record, out: &mut Vec<Effect>) {
+    pub(super) fn touch_record(
+        &mut self,
+        job_id: JobId,
+        extent: u16,
+        mut record: Record,
+        out: &mut Vec<Effect>,
+    ) {
         record.image.version = self.next_version(out);
-        self.put_record(j, extent, record, (0, Payload::NONE), out);
+        self.put_record(job_id, extent, record, (0, Payload::NONE), out);
     }
 
-    fn lift(&mut self, j: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+    fn lift(&mut self, job_id: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         for extent in members(extents) {
-            if self.raise(j, plan, extent, out) {
+            if self.raise(job_id, plan, extent, out) {
                 continue;
             }
             let (mut record, missing) = plan.lifted(extent);
             if record.image.known() == BlockMask::MAX && plan.twins[extent] == Some(record) {
-                self.refill(j, plan, extent, out);
+                self.refill(job_id, plan, extent, out);
                 continue;
             }
-            let job = &mut self.coding.jobs[j];
+            let job = &mut self.coding.jobs[job_id];
             let beneath = if stripe::filled(plan.version) >> extent & 1 != 0 {
                 missing
             } else {
                 0
             };
             let lost = beneath & !job.sheet.good[extent];
-            if lost != 0 && !(job.visit().errand.urge == Urge::Leave && self.is_hopeless(j, Trouble::Leaving))
+            if lost != 0
+                && !(job.visit().errand.urge == Urge::Leave && self.is_hopeless(job_id, Trouble::Leaving))
             {
-                self.await_repair(j);
+                self.await_repair(job_id);
                 continue;
             }
             record.image.version = self.next_version(out);
-            let job = &mut self.coding.jobs[j];
+            let job = &mut self.coding.jobs[job_id];
             let write = beneath & !lost & !job.sheet.zeros(extent, beneath & !lost);
             job.sheet.describe(extent, write, &mut record.image);
             record.image.zero |= missing & !write & !lost;
@@ -554,17 +594,17 @@ impl Mirror {
             self.coding.heat.set_mirrored(job.visit().place, true);
             self.coding.counts.extents_lifted += u64::from(beneath != 0);
             self.counts.lost += u64::from(lost.count_ones());
-            let (data, (c, _)) = (job.sheet.payload(extent, 0), job.visit().place);
-            let above = self.extent_above(j, extent);
+            let (data, (chunk_no, _)) = (job.sheet.payload(extent, 0), job.visit().place);
+            let above = self.extent_above(job_id, extent);
             if lost != 0 {
-                self.report_damage((c, above), None, out);
+                self.report_damage((chunk_no, above), None, out);
             }
-            self.put_record(j, above, record, (write, data), out);
+            self.put_record(job_id, above, record, (write, data), out);
         }
     }
 
-    fn sink(&mut self, j: JobId, plan: &Plan, filled: ColumnMask, out: &mut Vec<Effect>) {
-        if !self.are_twins_good(j, filled, 0) {
+    fn sink(&mut self, job_id: JobId, plan: &Plan, filled: ColumnMask, out: &mut Vec<Effect>) {
+        if !self.are_twins_good(job_id, filled, 0) {
             return;
         }
         let version = if filled == 0 {
@@ -575,7 +615,7 @@ impl Mirror {
         self.watch_versions(out);
         // The columns' regions stay dirty until the version is stable.
         self.flushes.want_round(self.now);
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         let (group, row, scheme) = (job.group, job.row, job.group.scheme);
         *if filled == 0 {
             &mut job.visit().goes_on
@@ -588,8 +628,8 @@ impl Mirror {
             self.coding.groups[group].layered |= 1 << row;
             self.sweep_rows(group, 1 << row);
         }
-        for member in 0..self.coding.jobs[j].members.len() {
-            let job = &mut self.coding.jobs[j];
+        for member in 0..self.coding.jobs[job_id].members.len() {
+            let job = &mut self.coding.jobs[job_id];
             let column = job.members[member].column;
             let new = (stripe::stored(scheme, version) >> column & 1 != 0).then(|| {
                 let mut image = ExtentImage {
@@ -608,21 +648,21 @@ impl Mirror {
                 )
             });
             if job.members[member].is_whole || filled == 0 {
-                self.put_part(j, member, new, out);
+                self.put_part(job_id, member, new, out);
             }
         }
     }
 
     /// Notes the records that can be shed. One that differs from its stripe is sunk again.
-    fn prove(&mut self, j: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
+    fn prove(&mut self, job_id: JobId, plan: &Plan, extents: ColumnMask, out: &mut Vec<Effect>) {
         let filled = stripe::filled(plan.version);
-        if !self.are_twins_good(j, extents & filled, MIRROR) {
+        if !self.are_twins_good(job_id, extents & filled, MIRROR) {
             return;
         }
-        let job = &mut self.coding.jobs[j];
+        let job = &mut self.coding.jobs[job_id];
         let is_proved = extents & filled != 0 && job.sheet.is_proved(job.group.scheme, filled);
         for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
-            let (above, job) = (self.extent_above(j, extent), &mut self.coding.jobs[j]);
+            let (above, job) = (self.extent_above(job_id, extent), &mut self.coding.jobs[job_id]);
             let hides_nothing = filled >> extent & 1 == 0 || twin.image.known() == 0;
             if hides_nothing
                 || is_proved && job.sheet.are_equal(extent, MIRROR + extent)
@@ -631,7 +671,7 @@ impl Mirror {
                 job.visit().sheds.push((above, twin));
             } else {
                 job.visit().is_postponed = true;
-                self.touch_record(j, above, twin, out);
+                self.touch_record(job_id, above, twin, out);
             }
         }
     }

@@ -28,8 +28,8 @@ const WINDOW_MAX: u64 = 4096;
 impl Mirror {
     /// Notes a write or zeroing that is about to be sent. Returns false if it was requeued.
     #[inline(never)]
-    pub(in crate::mirror) fn admit_write(&mut self, p: PieceId, out: &mut Vec<Effect>) -> bool {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn admit_write(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) -> bool {
+        let piece = &self.pieces[piece_id];
         let (place, is_zero, is_whole) = (
             piece.place(),
             piece.kind == PieceKind::Zero,
@@ -44,25 +44,25 @@ impl Mirror {
         if u64::from(self.coding.written) >= WRITES_PER_ASK.min(self.coding.heat.free / 8) {
             self.ask_for_room(out);
         }
-        let op = &self.ops[self.pieces[p].op as usize];
+        let op = &self.ops[self.pieces[piece_id].op as usize];
         let (is_discard, may_wait) = (
             op.kind == OpKind::Discard,
             self.now - op.progress < THROTTLE_MS.min(self.timeouts.io_ms(&self.limits) / 2),
         );
         let trim = match is_zero.then(|| self.stripes_beneath(place)).flatten() {
             Some(_) if !is_discard => Trim::Paced,
-            Some(group) if is_whole && may_wait => self.plan_trim(p, group, out),
+            Some(group) if is_whole && may_wait => self.plan_trim(piece_id, group, out),
             _ => Trim::Skip,
         };
         let mut covers = match trim {
             Trim::Skip => false,
             Trim::Paced | Trim::Now => true,
             Trim::AwaitRoom => {
-                self.wait_for_coding(p);
+                self.wait_for_coding(piece_id);
                 return false;
             }
             Trim::AwaitDisks => {
-                self.requeue_write(p);
+                self.requeue_write(piece_id);
                 return false;
             }
         };
@@ -81,17 +81,18 @@ impl Mirror {
             // More urgent work has the allowance, so waiting would free nothing.
             covers &= !(is_discard && is_behind) || needs_room;
         } else if heat.is_choked() && may_wait && !is_discard {
-            self.wait_for_coding(p);
+            self.wait_for_coding(piece_id);
             return false;
         } else if is_behind && may_wait && !heat.is_pending(place) {
             if heat.credit < VISITS_PER_WRITE {
-                self.wait_for_coding(p);
+                self.wait_for_coding(piece_id);
                 return false;
             }
             heat.credit -= VISITS_PER_WRITE;
         }
-        self.pieces[p].covers |= covers && !planted::on(Bug::ZeroIgnoresStripe);
-        let takes_slot = !is_zero || self.pieces[p].covers || !is_discard && self.config.history.has_base;
+        self.pieces[piece_id].covers |= covers && !planted::on(Bug::ZeroIgnoresStripe);
+        let takes_slot =
+            !is_zero || self.pieces[piece_id].covers || !is_discard && self.config.history.has_base;
         let is_forgotten = planted::on(Bug::WriteLeavesMask) && !heat.is_mirrored(place);
         if (takes_slot || heat.is_mirrored(place)) && !is_forgotten {
             heat.write(place, is_streamed);
@@ -119,9 +120,9 @@ impl Mirror {
 
     /// The group beneath a region, if it may have stripes there.
     #[inline]
-    pub(in crate::mirror) fn stripes_beneath(&self, (c, region): (ChunkNo, u8)) -> Option<Group> {
-        let group = self.config.code.columns.group(c.0)?;
-        (self.coding.groups[group].rows() >> group.scheme.row(c.0, region) & 1 != 0).then_some(group)
+    pub(in crate::mirror) fn stripes_beneath(&self, (chunk_no, region): (ChunkNo, u8)) -> Option<Group> {
+        let group = self.config.code.columns.group(chunk_no.0)?;
+        (self.coding.groups[group].rows() >> group.scheme.row(chunk_no.0, region) & 1 != 0).then_some(group)
     }
 
     /// The number of regions that may be queued for a visit: they fit into half of the free slots.
@@ -152,8 +153,10 @@ impl Mirror {
         disk.room.free > EXTENTS_PER_REGION as u64 && disk.room.fill() < limit
     }
 
-    pub(super) fn replicas_have_room(&self, c: ChunkNo) -> bool {
-        self.config.chunks[c].iter().all(|slot| self.has_room(slot.disk))
+    pub(super) fn replicas_have_room(&self, chunk_no: ChunkNo) -> bool {
+        self.config.chunks[chunk_no]
+            .iter()
+            .all(|slot| self.has_room(slot.disk))
     }
 
     pub(super) fn columns_have_room(&self, group: Group) -> bool {
@@ -166,31 +169,32 @@ impl Mirror {
 
     pub(in crate::mirror) fn ask_for_room(&mut self, out: &mut Vec<Effect>) {
         (self.coding.written, self.coding.is_room_outdated) = (0, false);
-        for d in 0..self.disks.len() {
-            if self.disks[d].sealed && !std::mem::replace(&mut self.disks[d].room.is_asked, true) {
-                self.disks[d].room.trimmed = self.covers_in_flight(d);
+        for disk_no in 0..self.disks.len() {
+            if self.disks[disk_no].sealed && !std::mem::replace(&mut self.disks[disk_no].room.is_asked, true)
+            {
+                self.disks[disk_no].room.trimmed = self.covers_in_flight(disk_no);
                 let request = if self.coding.is_on {
                     Request::Room
                 } else {
                     Request::Space
                 };
-                self.send(d as u16, 0, Purpose::Room, request, out);
+                self.send(disk_no as u16, 0, Purpose::Room, request, out);
             }
         }
     }
 
-    pub(in crate::mirror) fn room_reply(&mut self, d: usize, reply: Option<Reply>) {
-        self.disks[d].room.is_asked = false;
+    pub(in crate::mirror) fn room_reply(&mut self, disk_no: usize, reply: Option<Reply>) {
+        self.disks[disk_no].room.is_asked = false;
         let Some(Reply::Room { free, slots, records }) = reply else {
             return;
         };
         // It is asked until its figures stand still.
         self.coding.is_room_outdated |=
-            self.disks[d].room.records != records || self.disks[d].room.trimmed > 0;
-        let (old, reserve) = (self.disks[d].room, Reserve::of(slots.into()));
+            self.disks[disk_no].room.records != records || self.disks[disk_no].room.trimmed > 0;
+        let (old, reserve) = (self.disks[disk_no].room, Reserve::of(slots.into()));
         let free = u64::from(free).saturating_sub(old.trimmed);
         let spare = free.saturating_sub(reserve.by_trims);
-        self.disks[d].room = Room {
+        self.disks[disk_no].room = Room {
             free: free.saturating_sub(reserve.by_data),
             slots: u64::from(slots).saturating_sub(reserve.by_data).max(1),
             // Other volumes may trim at the same time.

@@ -13,15 +13,15 @@ use crate::replica::Request;
 impl Mirror {
     /// Makes sure that all answered writes of the disk get flushed. Returns whether there is a flush to wait
     /// for.
-    pub(in crate::mirror) fn flush_disk(&mut self, d: usize, out: &mut Vec<Effect>) -> bool {
+    pub(in crate::mirror) fn flush_disk(&mut self, disk_no: usize, out: &mut Vec<Effect>) -> bool {
         let covers = self.flushes.seq();
-        let disk = &mut self.disks[d];
+        let disk = &mut self.disks[disk_no];
         if !disk.sealed {
             return false;
         }
         if disk.last_write <= disk.flushed_to {
             // Nothing is unflushed. Record that now, or a write that is answered later would delay earlier flushes.
-            self.flushed_to(d, covers);
+            self.flushed_to(disk_no, covers);
             return false;
         }
         if disk.flushing {
@@ -29,7 +29,7 @@ impl Mirror {
             return true;
         }
         (disk.flushing, disk.flush_again) = (true, false);
-        self.send(d as u16, 0, Purpose::Flush { covers }, Request::Flush, out);
+        self.send(disk_no as u16, 0, Purpose::Flush { covers }, Request::Flush, out);
         true
     }
 
@@ -39,11 +39,11 @@ impl Mirror {
         self.begin_round(out);
         self.flush_progress(out);
         let (mut told, covers) = (false, self.flushes.seq());
-        for d in 0..self.disks.len() {
-            let disk = &mut self.disks[d];
+        for disk_no in 0..self.disks.len() {
+            let disk = &mut self.disks[disk_no];
             if disk.sealed && disk.counted > 0 && disk.heard < self.flushes.stable() {
                 disk.flushing = true;
-                self.send(d as u16, 0, Purpose::Flush { covers }, Request::Flush, out);
+                self.send(disk_no as u16, 0, Purpose::Flush { covers }, Request::Flush, out);
                 told = true;
             }
         }
@@ -51,8 +51,8 @@ impl Mirror {
     }
 
     /// Records that all writes that the disk answered up to `seq` are durable.
-    pub(in crate::mirror) fn flushed_to(&mut self, d: usize, seq: u64) {
-        let disk = &mut self.disks[d];
+    pub(in crate::mirror) fn flushed_to(&mut self, disk_no: usize, seq: u64) {
+        let disk = &mut self.disks[disk_no];
         disk.flushed_to = disk.flushed_to.max(seq);
         if !disk.unflushed.is_empty() {
             let waiting = std::mem::take(&mut disk.unflushed);
@@ -61,24 +61,24 @@ impl Mirror {
     }
 
     /// Handles a completed flush of a disk.
-    pub(super) fn flushed(&mut self, d: usize, covers: u64, out: &mut Vec<Effect>) {
-        if !self.disks[d].sealed {
+    pub(super) fn flushed(&mut self, disk_no: usize, covers: u64, out: &mut Vec<Effect>) {
+        if !self.disks[disk_no].sealed {
             return;
         }
-        self.flushed_to(d, covers);
-        if std::mem::take(&mut self.disks[d].flush_again) {
-            self.flush_disk(d, out);
+        self.flushed_to(disk_no, covers);
+        if std::mem::take(&mut self.disks[disk_no].flush_again) {
+            self.flush_disk(disk_no, out);
         }
         for _ in 0..self.flushes.pieces() {
-            let p = self
+            let piece_id = self
                 .flushes
                 .next_piece()
                 .expect("the loop is bounded by the queue length");
-            let piece = &self.pieces[p];
-            if usize::from(piece.flush_disk) == d && self.disks[d].is_flushed(piece.want) {
-                self.finish(p, None, out);
+            let piece = &self.pieces[piece_id];
+            if usize::from(piece.flush_disk) == disk_no && self.disks[disk_no].is_flushed(piece.want) {
+                self.finish(piece_id, None, out);
             } else {
-                self.flushes.add_piece(p);
+                self.flushes.add_piece(piece_id);
             }
         }
         self.flush_progress(out);
@@ -120,9 +120,9 @@ impl Mirror {
             };
             self.flushes.begin_round(version);
         }
-        for d in 0..self.disks.len() {
-            if self.disks[d].counted > 0 {
-                self.flush_disk(d, out);
+        for disk_no in 0..self.disks.len() {
+            if self.disks[disk_no].counted > 0 {
+                self.flush_disk(disk_no, out);
             }
         }
     }
@@ -139,10 +139,10 @@ impl Mirror {
 
     /// Assigns the next `seq` to a write that a replica has answered.
     #[inline(always)]
-    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, c: ChunkNo, slot: u8) {
+    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, chunk_no: ChunkNo, slot: u8) {
         let seq = self.flushes.count_answer();
         self.disks[usize::from(pending.disk)].last_write = seq;
-        let there = &mut self.chunks[c].slots[usize::from(slot)];
+        let there = &mut self.chunks[chunk_no].slots[usize::from(slot)];
         if there.incarnation == pending.incarnation {
             there.last_write = seq;
         }
@@ -168,10 +168,10 @@ impl Mirror {
         }
         // Repeat the flush of a disk that was lost while flushing and is trusted again.
         if let Some(want) = self.flushes.wanted() {
-            for d in 0..self.disks.len() {
-                let disk = &self.disks[d];
+            for disk_no in 0..self.disks.len() {
+                let disk = &self.disks[disk_no];
                 if disk.counted > 0 && !disk.flushing && !disk.is_flushed(want) {
-                    self.flush_disk(d, out);
+                    self.flush_disk(disk_no, out);
                 }
             }
         }
@@ -179,9 +179,9 @@ impl Mirror {
         if self.sweeps.end_flushed(|want| self.disks.are_flushed(want)) {
             self.flushes.want_round(self.now);
         }
-        for d in 0..self.disks.len() {
-            if self.is_untold(&self.disks[d]) {
-                self.send(d as u16, 0, Purpose::Tell, Request::Confirm, out);
+        for disk_no in 0..self.disks.len() {
+            if self.is_untold(&self.disks[disk_no]) {
+                self.send(disk_no as u16, 0, Purpose::Tell, Request::Confirm, out);
             }
         }
     }

@@ -13,34 +13,34 @@ use crate::replica::{Request, Sealed, Status};
 impl Mirror {
     /// A disk became reachable. Disks that the volume does not use are remembered for a later configuration.
     pub fn disk_up(&mut self, uuid: DiskUuid, near: bool, out: &mut Vec<Effect>) {
-        let d = usize::from(self.disks.place(uuid));
-        self.disks[d].near = near;
-        if self.disks[d].up {
+        let disk_no = usize::from(self.disks.place(uuid));
+        self.disks[disk_no].near = near;
+        if self.disks[disk_no].up {
             return;
         }
-        self.disks[d].up = true;
-        self.seal(d, out);
+        self.disks[disk_no].up = true;
+        self.seal(disk_no, out);
         self.pump(out);
     }
 
     /// Says whether a disk is a hard disk on this node. Large reads then leave it as soon as small ones do.
     pub fn set_seeks(&mut self, uuid: DiskUuid, seeks: bool) {
-        let d = usize::from(self.disks.place(uuid));
-        self.disks[d].seeks = seeks;
+        let disk_no = usize::from(self.disks.place(uuid));
+        self.disks[disk_no].seeks = seeks;
     }
 
     /// A disk is unreachable: no request to it will be answered, and none touches memory of this volume any more.
     pub fn disk_down(&mut self, uuid: DiskUuid, out: &mut Vec<Effect>) {
-        let d = usize::from(self.disks.place(uuid));
-        self.disks[d].up = false;
-        self.disks[d].abandoned = false;
-        self.lose_disk(d);
-        self.drop_held(Some(d), out);
+        let disk_no = usize::from(self.disks.place(uuid));
+        self.disks[disk_no].up = false;
+        self.disks[disk_no].abandoned = false;
+        self.lose_disk(disk_no);
+        self.drop_held(Some(disk_no), out);
         for i in 0..self.requests.places() {
             if self
                 .requests
                 .get(i)
-                .is_some_and(|pending| usize::from(pending.disk) == d)
+                .is_some_and(|pending| usize::from(pending.disk) == disk_no)
             {
                 let pending = self.free_request(i);
                 self.over(pending, None, out);
@@ -49,28 +49,28 @@ impl Mirror {
         self.pump(out);
     }
 
-    pub(in crate::mirror) fn seal(&mut self, d: usize, out: &mut Vec<Effect>) {
-        if self.disks[d].up
+    pub(in crate::mirror) fn seal(&mut self, disk_no: usize, out: &mut Vec<Effect>) {
+        if self.disks[disk_no].up
             && !matches!(
                 self.phase,
                 Phase::New | Phase::Detached | Phase::Fenced | Phase::Failed
             )
         {
             let stamp = self.config.stamp;
-            self.send(d as u16, stamp.config, Purpose::Seal, Request::Seal, out);
+            self.send(disk_no as u16, stamp.config, Purpose::Seal, Request::Seal, out);
         }
     }
 
     #[cold]
-    pub(in crate::mirror) fn sealed(&mut self, d: usize, sealed: &Sealed) {
-        if !self.disks[d].up {
+    pub(in crate::mirror) fn sealed(&mut self, disk_no: usize, sealed: &Sealed) {
+        if !self.disks[disk_no].up {
             return;
         }
-        let again = self.disks[d].sealed;
+        let again = self.disks[disk_no].sealed;
         if !again {
-            self.load_all_on(d as u16);
+            self.load_all_on(disk_no as u16);
         }
-        let disk = &mut self.disks[d];
+        let disk = &mut self.disks[disk_no];
         // The disk always needs a flush. After a new boot it may have lost answered, unflushed writes. In the same boot
         // it may have executed writes whose replies were lost.
         disk.last_write = self.flushes.count_answer();
@@ -83,26 +83,26 @@ impl Mirror {
         if planted::on(Bug::OldBootIsSame) {
             disk.lost_unflushed = false;
         }
-        self.replicas_found(d as u16, sealed, again);
+        self.replicas_found(disk_no as u16, sealed, again);
         if !again {
-            self.column_disk_changed(d);
+            self.column_disk_changed(disk_no);
         }
         self.agenda.changed = true;
     }
 
     /// Takes the disk out of use until it is sealed again.
     #[cold]
-    pub(super) fn lose_disk(&mut self, d: usize) {
-        if self.disks[d].sealed {
-            self.load_all_on(d as u16);
-            let disk = &mut self.disks[d];
+    pub(super) fn lose_disk(&mut self, disk_no: usize) {
+        if self.disks[disk_no].sealed {
+            self.load_all_on(disk_no as u16);
+            let disk = &mut self.disks[disk_no];
             (disk.sealed, disk.resealing, disk.awaits_stamp) = (false, false, false);
             // Keep the flag from an earlier loss: flushes since then have not restored those writes.
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
             self.doubt_merges();
-            self.lose_replicas(d as u16);
-            self.column_disk_changed(d);
+            self.lose_replicas(disk_no as u16);
+            self.column_disk_changed(disk_no);
         }
     }
 
@@ -110,14 +110,14 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn slot_refused(
         &mut self,
-        c: ChunkNo,
+        chunk_no: ChunkNo,
         slot: u8,
         incarnation: u32,
         status: Status,
         out: &mut Vec<Effect>,
     ) {
-        self.load(c);
-        let there = &self.chunks[c].slots[usize::from(slot)];
+        self.load(chunk_no);
+        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
         if there.incarnation != incarnation {
             return;
         }
@@ -127,8 +127,8 @@ impl Mirror {
                 let disk = usize::from(there.disk);
                 self.lose_disk(disk);
             }
-            Status::NoChunk | Status::Invalid => self.lose_slots(c, 1 << slot, ReplicaFault::Data),
-            Status::NoSpace => self.lose_slots(c, 1 << slot, ReplicaFault::NoSpace),
+            Status::NoChunk | Status::Invalid => self.lose_slots(chunk_no, 1 << slot, ReplicaFault::Data),
+            Status::NoSpace => self.lose_slots(chunk_no, 1 << slot, ReplicaFault::NoSpace),
         }
     }
 
@@ -157,23 +157,23 @@ impl Mirror {
 
     pub(in crate::mirror) fn watch_disks(&mut self, out: &mut Vec<Effect>) {
         let silent = self.limits.silent_ms;
-        for d in 0..self.disks.len() {
-            let disk = &self.disks[d];
+        for disk_no in 0..self.disks.len() {
+            let disk = &self.disks[disk_no];
             let works = self.now.saturating_sub(disk.works) < silent;
             let timeout = if works { FLUSH_SILENCES * silent } else { silent };
             if disk.out > 0 && self.now.saturating_sub(disk.progress) >= timeout {
-                self.abandon(d, out);
+                self.abandon(disk_no, out);
             }
         }
     }
 
     /// Abandons an unresponsive disk. It stays abandoned until the driver reports it down.
-    pub(in crate::mirror) fn abandon(&mut self, d: usize, out: &mut Vec<Effect>) {
-        if !std::mem::replace(&mut self.disks[d].abandoned, true) {
+    pub(in crate::mirror) fn abandon(&mut self, disk_no: usize, out: &mut Vec<Effect>) {
+        if !std::mem::replace(&mut self.disks[disk_no].abandoned, true) {
             out.push(Effect::Abandon {
-                disk: VolumeDisk(d as u16),
+                disk: VolumeDisk(disk_no as u16),
             });
-            self.lose_disk(d);
+            self.lose_disk(disk_no);
         }
     }
 }

@@ -9,58 +9,61 @@ use crate::replica::Sealed;
 
 impl Mirror {
     /// The first chunk with a replica on the disk, from `from` on.
-    pub(in crate::mirror) fn next_on(&self, d: u16, from: ChunkNo) -> Option<ChunkNo> {
-        self.disks[usize::from(d)].replicas.next(from)
+    pub(in crate::mirror) fn next_on(&self, disk_no: u16, from: ChunkNo) -> Option<ChunkNo> {
+        self.disks[usize::from(disk_no)].replicas.next(from)
     }
 
-    fn next_loaded_on(&self, d: u16, mut from: ChunkNo) -> Option<ChunkNo> {
+    fn next_loaded_on(&self, disk_no: u16, mut from: ChunkNo) -> Option<ChunkNo> {
         if self.chunks.loaded() == 0 {
             return None;
         }
         loop {
-            let c = self.next_on(d, from)?;
-            if self.chunks.is_loaded(c) {
-                return Some(c);
+            let chunk_no = self.next_on(disk_no, from)?;
+            if self.chunks.is_loaded(chunk_no) {
+                return Some(chunk_no);
             }
-            from = c.next();
+            from = chunk_no.next();
         }
     }
 
     /// Applies the list of replicas in a seal reply. `again` means that the disk was already sealed.
-    pub(super) fn replicas_found(&mut self, d: u16, sealed: &Sealed, again: bool) {
+    pub(super) fn replicas_found(&mut self, disk_no: u16, sealed: &Sealed, again: bool) {
         let seq = self.flushes.seq();
         let mut from = ChunkNo::FIRST;
-        while let Some(c) = self.next_loaded_on(d, from) {
-            let slots = self.chunks[c].slots.iter_mut();
-            for slot in slots.filter(|slot| slot.used && slot.disk == d) {
+        while let Some(chunk_no) = self.next_loaded_on(disk_no, from) {
+            let slots = self.chunks[chunk_no].slots.iter_mut();
+            for slot in slots.filter(|slot| slot.used && slot.disk == disk_no) {
                 (slot.present, slot.creating) = (false, false);
             }
-            from = c.next();
+            from = chunk_no.next();
         }
         let mut found = Found::new(seq);
-        self.disks[usize::from(d)].unassigned.clear();
+        self.disks[usize::from(disk_no)].unassigned.clear();
         for held in &sealed.chunks {
             let there = held.chunk;
-            let c = ChunkNo(there.key.chunk);
+            let chunk_no = ChunkNo(there.key.chunk);
             let ours = there.key.volume == self.config.id && there.key.layer == self.config.head;
-            if !ours || c.to_usize() >= self.chunks.len() {
+            if !ours || chunk_no.to_usize() >= self.chunks.len() {
                 continue;
             }
-            if self.config.chunks[c].iter().any(|slot| slot.past.has_left_old) {
-                self.disks[usize::from(d)]
+            if self.config.chunks[chunk_no]
+                .iter()
+                .any(|slot| slot.past.has_left_old)
+            {
+                self.disks[usize::from(disk_no)]
                     .unassigned
-                    .insert((c, there.incarnation));
+                    .insert((chunk_no, there.incarnation));
             }
-            if !self.chunks.is_loaded(c) {
-                let mut list = self.config.chunks[c].iter();
+            if !self.chunks.is_loaded(chunk_no) {
+                let mut list = self.config.chunks[chunk_no].iter();
                 if list.any(|slot| slot.disk == sealed.disk && slot.incarnation == there.incarnation) {
                     found.add(held);
                 }
                 continue;
             }
-            let mut slots = self.chunks[c].slots.iter_mut();
+            let mut slots = self.chunks[chunk_no].slots.iter_mut();
             if let Some(slot) =
-                slots.find(|slot| slot.used && slot.disk == d && slot.incarnation == there.incarnation)
+                slots.find(|slot| slot.used && slot.disk == disk_no && slot.incarnation == there.incarnation)
             {
                 // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given
                 // up.
@@ -77,24 +80,28 @@ impl Mirror {
             if self.reported_loss.is_none() {
                 found.ages.clone_from(&sealed.ages);
             }
-            self.disks[usize::from(d)].found = found;
+            self.disks[usize::from(disk_no)].found = found;
         }
         let mut from = ChunkNo::FIRST;
-        while let Some(c) = self.next_loaded_on(d, from) {
-            self.refresh(c);
-            from = c.next();
+        while let Some(chunk_no) = self.next_loaded_on(disk_no, from) {
+            self.refresh(chunk_no);
+            from = chunk_no.next();
         }
     }
 
     /// Marks the replicas on a lost disk as lost.
-    pub(super) fn lose_replicas(&mut self, d: u16) {
-        let flushed_to = self.disks[usize::from(d)].flushed_to;
+    pub(super) fn lose_replicas(&mut self, disk_no: u16) {
+        let flushed_to = self.disks[usize::from(disk_no)].flushed_to;
         let mut from = ChunkNo::FIRST;
-        while let Some(c) = self.next_loaded_on(d, from) {
-            from = c.next();
-            let chunk = &mut self.chunks[c];
+        while let Some(chunk_no) = self.next_loaded_on(disk_no, from) {
+            from = chunk_no.next();
+            let chunk = &mut self.chunks[chunk_no];
             chunk.intact &= !chunk.locked;
-            for slot in chunk.slots.iter_mut().filter(|slot| slot.used && slot.disk == d) {
+            for slot in chunk
+                .slots
+                .iter_mut()
+                .filter(|slot| slot.used && slot.disk == disk_no)
+            {
                 slot.creating = false;
                 slot.lost_unflushed |= slot.last_write > flushed_to;
                 (slot.active, slot.flush_want) = (false, None);
@@ -106,33 +113,33 @@ impl Mirror {
                     slot.clean = 0;
                 }
             }
-            self.refresh(c);
+            self.refresh(chunk_no);
         }
-        let replicas = &self.disks[usize::from(d)].replicas;
+        let replicas = &self.disks[usize::from(disk_no)].replicas;
         self.tasks
             .iter_mut()
-            .for_each(|task| task.fail_on(|c| replicas.contains(c)));
-        self.coding.fail_visits(|c| replicas.contains(c));
+            .for_each(|task| task.fail_on(|chunk_no| replicas.contains(chunk_no)));
+        self.coding.fail_visits(|chunk_no| replicas.contains(chunk_no));
         // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
-        self.unreadable.retain(|&(c, _), _| {
-            let mut slots = chunks[c].slots.iter();
-            !slots.any(|slot| slot.used && slot.disk == d && slot.state == SlotState::InSync)
+        self.unreadable.retain(|&(chunk_no, _), _| {
+            let mut slots = chunks[chunk_no].slots.iter();
+            !slots.any(|slot| slot.used && slot.disk == disk_no && slot.state == SlotState::InSync)
         });
         self.agenda.changed = true;
     }
 
     /// Marks individual replicas of a chunk as lost. Their disks stay in use.
-    pub(in crate::mirror) fn lose_slots(&mut self, c: ChunkNo, slots: u8, why: ReplicaFault) {
-        self.load(c);
-        for (i, slot) in self.chunks[c].slots.iter_mut().enumerate() {
-            if slots >> i & 1 != 0 && slot.used {
+    pub(in crate::mirror) fn lose_slots(&mut self, chunk_no: ChunkNo, slots: u8, why: ReplicaFault) {
+        self.load(chunk_no);
+        for (slot_no, slot) in self.chunks[chunk_no].slots.iter_mut().enumerate() {
+            if slots >> slot_no & 1 != 0 && slot.used {
                 slot.lost = why;
                 slot.rotten |= why == ReplicaFault::Rotten;
                 (slot.active, slot.clean, slot.flush_want) = (false, 0, None);
             }
         }
-        self.refresh(c);
-        self.fail_tasks(c);
+        self.refresh(chunk_no);
+        self.fail_tasks(chunk_no);
     }
 }

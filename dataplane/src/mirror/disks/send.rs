@@ -48,9 +48,11 @@ impl Mirror {
         state.out += 1;
         self.requests.named(id).at = self.now;
         let mut header = self.header();
-        let d = usize::from(disk);
+        let disk_no = usize::from(disk);
         match &request {
-            Request::Seal => (self.disks[d].heard, header.stable) = (Version::ZERO, self.config.stamp.pack()),
+            Request::Seal => {
+                (self.disks[disk_no].heard, header.stable) = (Version::ZERO, self.config.stamp.pack())
+            }
             Request::Stamp => header.stable = self.config.stamp.pack(),
             Request::Read {
                 span,
@@ -61,7 +63,7 @@ impl Mirror {
                 (header.volume, header.generation) = (span.chunk.key.volume, Generation(0));
                 header.stable = Version(base.map_or(0, |base| base.config.into()));
             }
-            _ => self.disks[d].heard = header.stable,
+            _ => self.disks[disk_no].heard = header.stable,
         }
         out.push(Effect::Send {
             disk: VolumeDisk(disk),
@@ -73,11 +75,11 @@ impl Mirror {
 
     /// Ends a held request that was never sent.
     pub(in crate::mirror) fn unsent(&mut self, id: RequestId, out: &mut Vec<Effect>) {
-        let i = self
+        let place = self
             .requests
             .find(id)
             .expect("a request that is held has not ended");
-        let pending = self.requests.end(i);
+        let pending = self.requests.end(place);
         self.unblock(self.changed_by(pending.purpose));
         self.over(pending, None, out);
     }
@@ -86,20 +88,20 @@ impl Mirror {
     #[inline(always)]
     pub(in crate::mirror) fn send_slot(
         &mut self,
-        c: ChunkNo,
+        chunk_no: ChunkNo,
         slot: u8,
         purpose: Purpose,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let there = &self.chunks[c].slots[usize::from(slot)];
+        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
         let (disk, incarnation) = (there.disk, there.incarnation);
         self.send(disk, incarnation, purpose, request, out);
     }
 
     #[inline(always)]
-    pub(super) fn free_request(&mut self, i: u32) -> Pending {
-        let pending = self.requests.end(i);
+    pub(super) fn free_request(&mut self, place: u32) -> Pending {
+        let pending = self.requests.end(place);
         let changes = self.changed_by(pending.purpose);
         let disk = &mut self.disks[usize::from(pending.disk)];
         disk.out -= 1;
@@ -120,21 +122,21 @@ impl Mirror {
     /// Called when a modifying request has ended: the chunk may be waiting for that to recreate a replica.
     #[inline]
     fn unblock(&mut self, chunk: Option<ChunkNo>) {
-        if let Some(c) = chunk
+        if let Some(chunk_no) = chunk
             && !self.agenda.blocked.is_empty()
-            && self.agenda.blocked.remove(c)
+            && self.agenda.blocked.remove(chunk_no)
         {
-            self.touch(c);
+            self.touch(chunk_no);
         }
     }
 
     #[inline(always)]
     pub(in crate::mirror) fn answer(&mut self, id: RequestId, reply: Reply, out: &mut Vec<Effect>) {
-        let Some(i) = self.requests.find(id) else {
+        let Some(place) = self.requests.find(id) else {
             self.counts.odd += 1;
             return;
         };
-        let pending = self.free_request(i);
+        let pending = self.free_request(place);
         match reply {
             Reply::Refused(Status::StaleGeneration) => {
                 self.over(pending, None, out);
@@ -153,35 +155,35 @@ impl Mirror {
 
     /// A request ended, with an answer or because its disk is gone.
     pub(super) fn over(&mut self, pending: Pending, reply: Option<Reply>, out: &mut Vec<Effect>) {
-        let d = usize::from(pending.disk);
+        let disk_no = usize::from(pending.disk);
         match pending.purpose {
             Purpose::Nothing | Purpose::Drop | Purpose::Tell => {}
             Purpose::Seal => match reply {
                 // The driver is about to report it down, and waits until it has no request.
-                Some(Reply::Sealed(_)) if self.disks[d].abandoned => {}
+                Some(Reply::Sealed(_)) if self.disks[disk_no].abandoned => {}
                 // The generation has changed since: the disk has to be sealed again.
                 Some(Reply::Sealed(_)) if pending.generation != self.versions.generation() => {
-                    self.seal(d, out)
+                    self.seal(disk_no, out)
                 }
                 Some(Reply::Sealed(sealed)) => {
-                    self.sealed(d, &sealed);
-                    self.disks[d].stamp = pending.incarnation;
-                    self.send_stamp(d, out);
-                    self.drop_replaced_columns(d as u16, &sealed, out);
+                    self.sealed(disk_no, &sealed);
+                    self.disks[disk_no].stamp = pending.incarnation;
+                    self.send_stamp(disk_no, out);
+                    self.drop_replaced_columns(disk_no as u16, &sealed, out);
                 }
                 Some(_) => {
                     self.counts.odd += 1;
                     // The disk cannot be sealed. Mark it lost, or its held requests would wait for ever.
-                    self.lose_disk(d);
+                    self.lose_disk(disk_no);
                 }
                 None => {}
             },
             Purpose::Stamp => self.stamp_reply(pending, reply),
             Purpose::Flush { covers } => {
-                self.disks[d].flushing = false;
+                self.disks[disk_no].flushing = false;
                 match reply {
-                    Some(Reply::Done) => self.flushed(d, covers, out),
-                    Some(_) => self.lose_disk(d),
+                    Some(Reply::Done) => self.flushed(disk_no, covers, out),
+                    Some(_) => self.lose_disk(disk_no),
                     None => {}
                 }
             }
@@ -197,14 +199,14 @@ impl Mirror {
             Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
             Purpose::Job { job, step } => self.job_reply(job, step, pending, reply, out),
             Purpose::FlushStripes if reply == Some(Reply::Done) => {}
-            Purpose::FlushStripes => self.column_disk_changed(d),
+            Purpose::FlushStripes => self.column_disk_changed(disk_no),
             Purpose::Home { .. } => self.home_reply(pending, reply, out),
             Purpose::Decode { decoder, column } => {
                 self.decode_reply(decoder.into(), column.into(), reply, out)
             }
             Purpose::Map { chunk } => self.chunk_mapped(chunk, reply),
             Purpose::Probe { probe } => self.probe_reply(probe.into(), reply, out),
-            Purpose::Room => self.room_reply(d, reply),
+            Purpose::Room => self.room_reply(disk_no, reply),
             Purpose::LateEdge { pair } => self.late_edge(pair, out),
             Purpose::Confirm { .. } => self.confirmed(pending, reply, out),
             Purpose::Task { task, step } => self.task_reply(task, step, pending, reply, out),

@@ -31,33 +31,33 @@ impl Mirror {
         {
             self.stamp_needed = new.stamp.config;
         }
-        for d in 0..self.disks.len() {
-            self.send_stamp(d, out);
+        for disk_no in 0..self.disks.len() {
+            self.send_stamp(disk_no, out);
         }
     }
 
     /// Sends the stamp to a sealed disk that lacks it.
-    pub(super) fn send_stamp(&mut self, d: usize, out: &mut Vec<Effect>) {
+    pub(super) fn send_stamp(&mut self, disk_no: usize, out: &mut Vec<Effect>) {
         let (stamp, is_active) = (self.config.stamp, self.is_active());
-        let disk = &mut self.disks[d];
+        let disk = &mut self.disks[disk_no];
         let lacks = is_active && disk.sealed && disk.stamp < stamp.config;
         disk.awaits_stamp = lacks && disk.stamp < self.stamp_needed;
         self.may_await_stamp |= disk.awaits_stamp;
         if lacks && !disk.resealing {
-            self.send(d as u16, stamp.config, Purpose::Stamp, Request::Stamp, out);
+            self.send(disk_no as u16, stamp.config, Purpose::Stamp, Request::Stamp, out);
         }
     }
 
     #[cold]
     pub(super) fn stamp_reply(&mut self, pending: Pending, reply: Option<Reply>) {
-        let d = usize::from(pending.disk);
+        let disk_no = usize::from(pending.disk);
         match reply {
             Some(Reply::Done) => {
-                let disk = &mut self.disks[d];
+                let disk = &mut self.disks[disk_no];
                 disk.stamp = disk.stamp.max(pending.incarnation);
                 disk.awaits_stamp &= disk.stamp < self.stamp_needed;
             }
-            Some(_) => self.lose_disk(d),
+            Some(_) => self.lose_disk(disk_no),
             None => {}
         }
         self.may_await_stamp = self.disks.iter().any(|disk| disk.awaits_stamp);
@@ -66,8 +66,8 @@ impl Mirror {
 
     /// Whether a disk that has answered a write lacks the stamp. A commit may have released the write from another replica.
     #[cold]
-    pub(in crate::mirror) fn write_awaits_stamp(&self, p: PieceId) -> bool {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn write_awaits_stamp(&self, piece_id: PieceId) -> bool {
+        let piece = &self.pieces[piece_id];
         let chunk = &self.chunks[piece.chunk];
         slots(piece.acked & chunk.in_sync)
             .any(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].awaits_stamp)

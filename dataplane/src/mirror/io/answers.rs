@@ -10,8 +10,8 @@ use crate::replica::{Reply, Span, Status};
 
 impl Mirror {
     #[inline]
-    pub(super) fn span(&self, p: PieceId, slot: u8) -> Span {
-        let piece = &self.pieces[p];
+    pub(super) fn span(&self, piece_id: PieceId, slot: u8) -> Span {
+        let piece = &self.pieces[piece_id];
         Span {
             chunk: self.chunk_ref(piece.chunk, slot),
             extent: piece.extent,
@@ -21,8 +21,8 @@ impl Mirror {
     }
 
     #[inline]
-    pub(in crate::mirror) fn piece_data(&self, p: PieceId) -> Payload {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn piece_data(&self, piece_id: PieceId) -> Payload {
+        let piece = &self.pieces[piece_id];
         self.ops[piece.op as usize].data.advance(piece.skip as usize)
     }
 
@@ -34,43 +34,43 @@ impl Mirror {
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let (p, slot) = match pending.purpose {
+        let (piece_id, slot) = match pending.purpose {
             Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. } => (piece, slot),
             _ => return,
         };
         let bit = 1 << slot;
-        let c = self.pieces[p].chunk;
-        let present = self.chunks[c].slots[usize::from(slot)].incarnation == pending.incarnation;
-        let piece = &mut self.pieces[p];
+        let chunk_no = self.pieces[piece_id].chunk;
+        let present = self.chunks[chunk_no].slots[usize::from(slot)].incarnation == pending.incarnation;
+        let piece = &mut self.pieces[piece_id];
         piece.out -= 1;
         if present {
             piece.sent &= !bit;
         }
         if let Some(Reply::Refused(status)) = reply {
-            self.refused(c, slot, pending.incarnation, status, p, out);
+            self.refused(chunk_no, slot, pending.incarnation, status, piece_id, out);
         }
-        if self.pieces[p].stage == Stage::Ended {
+        if self.pieces[piece_id].stage == Stage::Ended {
             self.sync_queue.tasks_due = true; // A resync task may be waiting for this request to end.
-            return self.piece_released(p, out);
+            return self.piece_released(piece_id, out);
         }
         if let Purpose::Edge { edge, .. } = pending.purpose {
             return match reply {
-                Some(Reply::Read { lost: 1.., .. }) if self.seeks_in_stripes(p, edge.into()) => {
-                    self.edge_reply(p, edge, (false, true, false), out)
+                Some(Reply::Read { lost: 1.., .. }) if self.seeks_in_stripes(piece_id, edge.into()) => {
+                    self.edge_reply(piece_id, edge, (false, true, false), out)
                 }
                 Some(Reply::Read {
                     holes, absent, bad, ..
                 }) => {
-                    self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
+                    self.edge_reply(piece_id, edge, (holes != 0, absent != 0, bad != 0), out);
                 }
                 _ => {
                     // As for a read below: the replica is unreachable, but its block may be intact.
-                    self.pieces[p].tried &= !bit;
-                    self.edge_reply(p, edge, (false, false, true), out);
+                    self.pieces[piece_id].tried &= !bit;
+                    self.edge_reply(piece_id, edge, (false, false, true), out);
                 }
             };
         }
-        match (self.pieces[p].kind, reply) {
+        match (self.pieces[piece_id].kind, reply) {
             (
                 PieceKind::Read,
                 Some(Reply::Read {
@@ -82,65 +82,67 @@ impl Mirror {
                 }),
             ) => {
                 if present {
-                    return self.read_reply(p, (holes, absent, bad, lost), out);
+                    return self.read_reply(piece_id, (holes, absent, bad, lost), out);
                 }
-                self.recheck_piece(p, out);
+                self.recheck_piece(piece_id, out);
             }
             (PieceKind::Read, _) => {
                 // The replica is unreachable, but its blocks may be intact. It may be tried again when it returns.
-                self.pieces[p].tried &= !bit;
-                self.recheck_piece(p, out);
+                self.pieces[piece_id].tried &= !bit;
+                self.recheck_piece(piece_id, out);
             }
             (_, Some(reply @ (Reply::Done | Reply::Durable))) => {
-                let d = usize::from(pending.disk);
+                let disk_no = usize::from(pending.disk);
                 // The answer says nothing about earlier writes.
-                let was_flushed = self.disks[d].is_flushed(u64::MAX);
-                self.count_write(&pending, c, slot);
+                let was_flushed = self.disks[disk_no].is_flushed(u64::MAX);
+                self.count_write(&pending, chunk_no, slot);
                 if reply == Reply::Durable && was_flushed {
-                    self.flushed_to(d, self.flushes.seq());
+                    self.flushed_to(disk_no, self.flushes.seq());
                 }
-                let mut bytes = u64::from(self.pieces[p].count) * BLOCK as u64;
-                if self.pieces[p].kind == PieceKind::Zero {
-                    self.pieces[p].has_zeroed |= reply == Reply::Done;
+                let mut bytes = u64::from(self.pieces[piece_id].count) * BLOCK as u64;
+                if self.pieces[piece_id].kind == PieceKind::Zero {
+                    self.pieces[piece_id].has_zeroed |= reply == Reply::Done;
                     // Zeros take little room in the cache of a disk.
                     bytes = BLOCK as u64;
                 }
                 self.count_unstable(bytes, out);
-                if present && self.chunks[c].lost & bit == 0 {
-                    let piece = &mut self.pieces[p];
+                if present && self.chunks[chunk_no].lost & bit == 0 {
+                    let piece = &mut self.pieces[piece_id];
                     piece.acked |= bit;
                     piece.need &= !bit;
                 }
-                self.settle(p, out);
+                self.settle(piece_id, out);
             }
-            _ => self.settle(p, out),
+            _ => self.settle(piece_id, out),
         }
     }
 
     fn refused(
         &mut self,
-        c: ChunkNo,
+        chunk_no: ChunkNo,
         slot: u8,
         incarnation: u32,
         status: Status,
-        p: PieceId,
+        piece_id: PieceId,
         out: &mut Vec<Effect>,
     ) {
-        if status == Status::NoSpace && self.chunks[c].slots[usize::from(slot)].incarnation == incarnation {
-            self.pieces[p].no_space |= 1 << slot;
+        if status == Status::NoSpace
+            && self.chunks[chunk_no].slots[usize::from(slot)].incarnation == incarnation
+        {
+            self.pieces[piece_id].no_space |= 1 << slot;
             return;
         }
-        self.slot_refused(c, slot, incarnation, status, out);
+        self.slot_refused(chunk_no, slot, incarnation, status, out);
     }
 
     /// Clears a slot from the masks of all pieces, so that replies of its former replica do not count for the new one.
-    pub(in crate::mirror) fn forget_slot(&mut self, c: ChunkNo, slot: usize) {
-        if self.chunks[c].pieces == 0 {
+    pub(in crate::mirror) fn forget_slot(&mut self, chunk_no: ChunkNo, slot: usize) {
+        if self.chunks[chunk_no].pieces == 0 {
             return;
         }
-        for p in self.pieces.ids() {
-            let piece = &mut self.pieces[p];
-            if piece.chunk != c {
+        for piece_id in self.pieces.ids() {
+            let piece = &mut self.pieces[piece_id];
+            if piece.chunk != chunk_no {
                 continue;
             }
             for mask in [

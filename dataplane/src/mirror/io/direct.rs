@@ -20,12 +20,12 @@ impl Mirror {
             return None;
         }
         let place = self.config.geometry.piece(block, blocks);
-        let c = ChunkNo(place.chunk);
-        let chunk = self.chunks.get(c)?;
+        let chunk_no = ChunkNo(place.chunk);
+        let chunk = self.chunks.get(chunk_no)?;
         let region = usize::from(place.extent) / EXTENTS_PER_REGION;
-        let is_changing = chunk.pieces > 0 && self.conflicts.is_changing(c, place.extent);
+        let is_changing = chunk.pieces > 0 && self.conflicts.is_changing(chunk_no, place.extent);
         if u64::from(place.count) != blocks
-            || self.is_withheld(c)
+            || self.is_withheld(chunk_no)
             || (chunk.hold() | chunk.check) >> region & 1 != 0
             || is_changing && !planted::on(Bug::DirectReadIgnoresWrites)
         {
@@ -36,7 +36,7 @@ impl Mirror {
             Some(disk) => {
                 crate::mirror::parts::chunk::slots(chunk.readable()).find(|&slot| disk_of(slot) == disk.0)
             }
-            None => self.least_loaded(c, chunk.readable()),
+            None => self.least_loaded(chunk_no, chunk.readable()),
         }?;
         // Only a request tells the disk the stable version, which lets it clear dirty marks and free discarded extents.
         let has_news = on.is_none() && self.disks[usize::from(disk_of(slot))].heard < self.flushes.stable();
@@ -47,7 +47,7 @@ impl Mirror {
             disk: VolumeDisk(disk_of(slot)),
             header: self.header(),
             span: Span {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 extent: place.extent,
                 first: place.first,
                 count: place.count,
@@ -95,8 +95,8 @@ impl Mirror {
     pub fn verify_block(&mut self, block: u64, disk: VolumeDisk) {
         self.suspect_disk = Some(disk.0);
         let place = self.config.geometry.piece(block, 1);
-        let c = ChunkNo(place.chunk);
-        self.load(c);
-        self.check_region((c, (usize::from(place.extent) / EXTENTS_PER_REGION) as u8));
+        let chunk_no = ChunkNo(place.chunk);
+        self.load(chunk_no);
+        self.check_region((chunk_no, (usize::from(place.extent) / EXTENTS_PER_REGION) as u8));
     }
 }

@@ -11,96 +11,100 @@ use crate::replica::Request;
 impl Mirror {
     #[cold]
     #[inline(never)]
-    pub(super) fn read_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
+    pub(super) fn read_edges(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
         let Some(pair) = self.edges.take(self.limits.edges) else {
-            self.pieces[p].stage = Stage::EdgeWait;
-            return self.edges.wait(p);
+            self.pieces[piece_id].stage = Stage::EdgeWait;
+            return self.edges.wait(piece_id);
         };
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         (piece.edge_pair, piece.edges_left, piece.stage, piece.tried) =
             (pair, piece.edges, Stage::EdgeRead, 0);
         piece.start_over();
-        self.send_edges(p, out);
+        self.send_edges(piece_id, out);
     }
 
-    pub(super) fn send_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].level > 0 {
-            return self.read_base(p, out);
+    pub(super) fn send_edges(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].level > 0 {
+            return self.read_base(piece_id, out);
         }
-        let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
-        let Some(slot) = self.least_loaded(c, self.sources(p)) else {
-            if self.chunks[c].all_asked(tried) {
-                self.give_edges(p, out);
-                if !self.compare_first(p) {
-                    self.finish(p, Some(OpError::Io), out);
+        let (chunk_no, tried) = (self.pieces[piece_id].chunk, self.pieces[piece_id].tried);
+        let Some(slot) = self.least_loaded(chunk_no, self.sources(piece_id)) else {
+            if self.chunks[chunk_no].all_asked(tried) {
+                self.give_edges(piece_id, out);
+                if !self.compare_first(piece_id) {
+                    self.finish(piece_id, Some(OpError::Io), out);
                 }
             }
             return;
         };
-        self.pieces[p].tried |= 1 << slot;
+        self.pieces[piece_id].tried |= 1 << slot;
         for edge in [HEAD, TAIL] {
-            if self.pieces[p].edges_left & edge == 0 {
+            if self.pieces[piece_id].edges_left & edge == 0 {
                 continue;
             }
-            let mut span = self.span(p, slot);
+            let mut span = self.span(piece_id, slot);
             if edge == TAIL {
                 span.first += span.count - 1;
             }
             span.count = 1;
-            let data = self.edges.block(self.pieces[p].edge_pair, edge);
-            let piece = &mut self.pieces[p];
+            let data = self.edges.block(self.pieces[piece_id].edge_pair, edge);
+            let piece = &mut self.pieces[piece_id];
             piece.out += 1;
             piece.sent |= 1 << slot;
-            let purpose = Purpose::Edge { piece: p, slot, edge };
+            let purpose = Purpose::Edge {
+                piece: piece_id,
+                slot,
+                edge,
+            };
             let request = Request::Read {
                 span,
                 raw: false,
                 view: self.view,
                 data,
             };
-            self.send_slot(c, slot, purpose, request, out);
+            self.send_slot(chunk_no, slot, purpose, request, out);
         }
     }
 
     /// Handles the end of the read of `edges`, which were found to be a hole, absent, or bad.
     pub(in crate::mirror) fn edge_reply(
         &mut self,
-        p: PieceId,
+        piece_id: PieceId,
         edges: u8,
         found: (bool, bool, bool),
         out: &mut Vec<Effect>,
     ) {
         let (hole, absent, bad) = found;
         if !bad {
-            self.pieces[p].edges_left &= !edges;
-            self.pieces[p].absent |= if absent { edges.into() } else { 0 };
+            self.pieces[piece_id].edges_left &= !edges;
+            self.pieces[piece_id].absent |= if absent { edges.into() } else { 0 };
             for edge in [HEAD, TAIL].into_iter().filter(|edge| hole && edges & edge != 0) {
-                self.edges.fill_with_zeros(self.pieces[p].edge_pair, edge);
+                self.edges.fill_with_zeros(self.pieces[piece_id].edge_pair, edge);
             }
         }
-        if self.pieces[p].out > 0 {
+        if self.pieces[piece_id].out > 0 {
             return;
         }
-        if self.pieces[p].again {
-            return self.recheck_piece(p, out);
+        if self.pieces[piece_id].again {
+            return self.recheck_piece(piece_id, out);
         }
-        if self.pieces[p].edges_left != 0 {
-            if self.pieces[p].level == 0 {
-                self.check_region(self.pieces[p].place());
+        if self.pieces[piece_id].edges_left != 0 {
+            if self.pieces[piece_id].level == 0 {
+                self.check_region(self.pieces[piece_id].place());
             }
-            return self.send_edges(p, out);
+            return self.send_edges(piece_id, out);
         }
-        let absent = std::mem::take(&mut self.pieces[p].absent) as u8;
-        if self.has_sought_in_vain(p, absent.into()) {
-            self.give_edges(p, out);
-            return self.finish(p, Some(OpError::Io), out);
+        let absent = std::mem::take(&mut self.pieces[piece_id].absent) as u8;
+        if self.has_sought_in_vain(piece_id, absent.into()) {
+            self.give_edges(piece_id, out);
+            return self.finish(piece_id, Some(OpError::Io), out);
         }
-        if absent != 0 && self.descend(p) {
-            self.pieces[p].edges_left = absent;
-            return self.send_edges(p, out);
+        if absent != 0 && self.descend(piece_id) {
+            self.pieces[piece_id].edges_left = absent;
+            return self.send_edges(piece_id, out);
         }
-        self.pieces[p].stage = Stage::Merging;
-        let piece = &self.pieces[p];
+        self.pieces[piece_id].stage = Stage::Merging;
+        let piece = &self.pieces[piece_id];
         let payload = |edge: u8| (piece.edges & edge != 0).then(|| self.edges.block(piece.edge_pair, edge));
         out.push(Effect::Merge {
             op: OpId(piece.op),
@@ -112,16 +116,16 @@ impl Mirror {
     /// The driver completed the edge blocks that [`Effect::Merge`] named. These are their new checksums.
     pub fn merged(&mut self, op: OpId, head: Option<u32>, tail: Option<u32>, out: &mut Vec<Effect>) {
         let edges = if head.is_some() { HEAD } else { 0 } | if tail.is_some() { TAIL } else { 0 };
-        let found = self.pieces.ids().find(|&p| {
-            let piece = &self.pieces[p];
-            self.pieces.is_used(p)
+        let found = self.pieces.ids().find(|&piece_id| {
+            let piece = &self.pieces[piece_id];
+            self.pieces.is_used(piece_id)
                 && piece.op == op.0
                 && piece.edges == edges
                 && piece.stage == Stage::Merging
         });
         // No piece is found if the operation has failed meanwhile.
-        if let Some(p) = found {
-            let piece = &mut self.pieces[p];
+        if let Some(piece_id) = found {
+            let piece = &mut self.pieces[piece_id];
             if let Some(crc) = head {
                 piece.crcs[usize::from(piece.first)] = crc;
             }
@@ -129,31 +133,31 @@ impl Mirror {
                 piece.crcs[usize::from(piece.first + piece.count - 1)] = crc;
             }
             (piece.edges, piece.stage, piece.sent, piece.tried) = (0, Stage::Ready, 0, 0);
-            self.give_edges(p, out);
-            let c = self.pieces[p].chunk;
-            if self.chunks[c].ready {
-                self.run(p, out);
+            self.give_edges(piece_id, out);
+            let chunk_no = self.pieces[piece_id].chunk;
+            if self.chunks[chunk_no].ready {
+                self.run(piece_id, out);
             } else {
-                self.step_back(p);
-                let (c, region) = self.pieces[p].place();
-                self.recheck_region(c, region);
+                self.step_back(piece_id);
+                let (chunk_no, region) = self.pieces[piece_id].place();
+                self.recheck_region(chunk_no, region);
             }
         }
         self.pump(out);
     }
 
     /// Releases the piece's edge memory. If reads into it are outstanding, it is freed when they have ended.
-    pub(in crate::mirror) fn give_edges(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let pair = std::mem::replace(&mut self.pieces[p].edge_pair, NO_PAIR);
+    pub(in crate::mirror) fn give_edges(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let pair = std::mem::replace(&mut self.pieces[piece_id].edge_pair, NO_PAIR);
         if pair == NO_PAIR {
             return;
         }
-        if self.pieces[p].out == 0 {
+        if self.pieces[piece_id].out == 0 {
             self.edges.give(pair);
         } else {
-            (self.pieces[p].out, self.pieces[p].sent) = (0, 0);
+            (self.pieces[piece_id].out, self.pieces[piece_id].sent) = (0, 0);
             self.edges.give_late();
-            self.requests.make_late(p, pair);
+            self.requests.make_late(piece_id, pair);
         }
         self.next_edges(out);
     }

@@ -10,28 +10,42 @@ use crate::mirror::{Effect, Mirror, OpError, OpId, OpKind};
 
 impl Mirror {
     /// Finishes a piece that holds its blocks.
-    pub(in crate::mirror) fn finish(&mut self, p: PieceId, error: Option<OpError>, out: &mut Vec<Effect>) {
-        if self.pieces[p].kind == PieceKind::Zero && error.is_none() {
-            self.count_if_ignored(p);
+    pub(in crate::mirror) fn finish(
+        &mut self,
+        piece_id: PieceId,
+        error: Option<OpError>,
+        out: &mut Vec<Effect>,
+    ) {
+        if self.pieces[piece_id].kind == PieceKind::Zero && error.is_none() {
+            self.count_if_ignored(piece_id);
         }
         // The control state knows what is withheld.
-        if error == Some(OpError::Io) && !self.is_withheld(self.pieces[p].chunk) {
-            self.report_damage((self.pieces[p].chunk, self.pieces[p].extent), None, out);
+        if error == Some(OpError::Io) && !self.is_withheld(self.pieces[piece_id].chunk) {
+            self.report_damage(
+                (self.pieces[piece_id].chunk, self.pieces[piece_id].extent),
+                None,
+                out,
+            );
         }
-        self.writes.remove(&mut self.pieces, p);
-        self.leave(p);
-        self.ended(p, error, out);
+        self.writes.remove(&mut self.pieces, piece_id);
+        self.leave(piece_id);
+        self.ended(piece_id, error, out);
     }
 
     #[inline(always)]
-    pub(in crate::mirror) fn ended(&mut self, p: PieceId, error: Option<OpError>, out: &mut Vec<Effect>) {
-        let (op, busy) = (self.pieces[p].op, self.pieces[p].out > 0);
-        self.pieces[p].stage = Stage::Ended;
+    pub(in crate::mirror) fn ended(
+        &mut self,
+        piece_id: PieceId,
+        error: Option<OpError>,
+        out: &mut Vec<Effect>,
+    ) {
+        let (op, busy) = (self.pieces[piece_id].op, self.pieces[piece_id].out > 0);
+        self.pieces[piece_id].stage = Stage::Ended;
         self.ops[op as usize].left -= 1;
         if busy {
             self.ops[op as usize].held += 1;
         } else {
-            self.give_piece(p);
+            self.give_piece(piece_id);
         }
         self.ops[op as usize].progress = self.now;
         if error.is_some() && self.ops[op as usize].result.is_none() {
@@ -44,14 +58,14 @@ impl Mirror {
     }
 
     #[inline(always)]
-    fn give_piece(&mut self, p: PieceId) {
-        let c = self.pieces[p].chunk;
-        let chunk = &mut self.chunks[c];
+    fn give_piece(&mut self, piece_id: PieceId) {
+        let chunk_no = self.pieces[piece_id].chunk;
+        let chunk = &mut self.chunks[chunk_no];
         chunk.pieces -= 1;
         if !chunk.ready {
-            self.touch(c);
+            self.touch(chunk_no);
         }
-        self.pieces.give(p);
+        self.pieces.give(piece_id);
     }
 
     /// Answers the operation if none of its pieces is in flight.
@@ -87,12 +101,12 @@ impl Mirror {
     }
 
     /// Handles the end of a request whose piece has already finished. The last such request releases the memory.
-    pub(in crate::mirror) fn piece_released(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].out > 0 {
+    pub(in crate::mirror) fn piece_released(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].out > 0 {
             return;
         }
-        let id = self.pieces[p].op;
-        self.give_piece(p);
+        let id = self.pieces[piece_id].op;
+        self.give_piece(piece_id);
         let op = &mut self.ops[id as usize];
         op.held -= 1;
         if op.held > 0 {

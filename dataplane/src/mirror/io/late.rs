@@ -46,11 +46,11 @@ impl Mirror {
         if !self.ops.iter().any(|op| is_old(op, self.now)) {
             return;
         }
-        for p in self.pieces.ids() {
-            if !self.pieces.is_used(p) {
+        for piece_id in self.pieces.ids() {
+            if !self.pieces.is_used(piece_id) {
                 continue;
             }
-            let piece = &self.pieces[p];
+            let piece = &self.pieces[piece_id];
             if piece.stage != Stage::Waiting || !is_old(&self.ops[piece.op as usize], self.now) {
                 continue;
             }
@@ -80,7 +80,7 @@ impl Mirror {
             let Some(&pending) = self.requests.get(i) else {
                 continue;
             };
-            let d = usize::from(pending.disk);
+            let disk_no = usize::from(pending.disk);
             let changes = self.changed_by(pending.purpose).is_some();
             let flushes = match pending.purpose {
                 Purpose::Task { step, .. } => matches!(step, Step::Flush { .. }),
@@ -96,7 +96,7 @@ impl Mirror {
                 ),
             };
             let silences = if changes || flushes { FLUSH_SILENCES } else { 2 };
-            let disk = &self.disks[d];
+            let disk = &self.disks[disk_no];
             let overtaken = disk.answered.saturating_sub(pending.at);
             if disk.sealed && overtaken <= silences * self.limits.silent_ms {
                 if let Purpose::Base { piece, .. } = pending.purpose
@@ -107,16 +107,16 @@ impl Mirror {
                 continue;
             }
             if disk.sealed && (flushes || changes && disk.changed <= pending.at) {
-                self.abandon_disk(d, out);
+                self.abandon_disk(disk_no, out);
             }
             if let Purpose::Base { piece, .. } = pending.purpose {
-                self.disks[d].avoided_until = self.now + FLUSH_SILENCES * self.limits.silent_ms;
+                self.disks[disk_no].avoided_until = self.now + FLUSH_SILENCES * self.limits.silent_ms;
                 if self.pieces[piece].stage != Stage::Ended {
                     self.ask_elsewhere(piece, out);
                 }
                 continue;
             }
-            let (c, slot) = match pending.purpose {
+            let (chunk_no, slot) = match pending.purpose {
                 Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. }
                     if self.pieces[piece].stage != Stage::Ended =>
                 {
@@ -127,7 +127,7 @@ impl Mirror {
                 }
                 _ => continue,
             };
-            let chunk = &self.chunks[c];
+            let chunk = &self.chunks[chunk_no];
             let there = &chunk.slots[usize::from(slot)];
             let bit = 1 << slot;
             let present = (there.disk, there.incarnation) == (pending.disk, pending.incarnation);
@@ -146,12 +146,12 @@ impl Mirror {
             if others == 0 {
                 continue;
             }
-            let sealed = self.disks[d].sealed;
+            let sealed = self.disks[disk_no].sealed;
             if sealed && others & !lacking == 0 {
                 // No other replica has the data. After a long wait, abandon the disk so that it is reopened with its
                 // data.
                 if overtaken > FLUSH_SILENCES * self.limits.silent_ms {
-                    self.abandon_disk(d, out);
+                    self.abandon_disk(disk_no, out);
                 }
                 continue;
             }
@@ -164,26 +164,26 @@ impl Mirror {
                 self.ask_elsewhere(piece, out);
             } else if present && sealed && chunk.lost & bit == 0 {
                 // A rebuild on a lost disk begins anew when the disk is back.
-                self.lose_slots(c, bit, ReplicaFault::Late);
+                self.lose_slots(chunk_no, bit, ReplicaFault::Late);
             }
         }
     }
 
     /// Abandons a disk that no longer completes flushes or writes, provided that every chunk on it has another replica.
-    fn abandon_disk(&mut self, d: usize, out: &mut Vec<Effect>) {
-        if self.disks[d].alone == 0 {
-            self.abandon(d, out);
+    fn abandon_disk(&mut self, disk_no: usize, out: &mut Vec<Effect>) {
+        if self.disks[disk_no].alone == 0 {
+            self.abandon(disk_no, out);
         }
     }
 
     /// Restarts a stuck read in other memory, because the disk may still write to the old buffer. If the buffer belongs
     /// to the driver, the driver replaces it, see [`OpError::Late`].
-    fn ask_elsewhere(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].stage == Stage::EdgeRead {
-            self.give_edges(p, out);
-            self.read_edges(p, out);
+    fn ask_elsewhere(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].stage == Stage::EdgeRead {
+            self.give_edges(piece_id, out);
+            self.read_edges(piece_id, out);
         } else {
-            self.cancel(self.pieces[p].op, OpError::Late, out);
+            self.cancel(self.pieces[piece_id].op, OpError::Late, out);
         }
     }
 
@@ -206,39 +206,39 @@ impl Mirror {
             self.flushes.remove_op(id);
             return self.flush_done(id, Some(error), out);
         }
-        for p in self.pieces.ids() {
-            if !self.pieces.is_used(p) || self.pieces[p].op != id {
+        for piece_id in self.pieces.ids() {
+            if !self.pieces.is_used(piece_id) || self.pieces[piece_id].op != id {
                 continue;
             }
-            match self.pieces[p].stage {
+            match self.pieces[piece_id].stage {
                 Stage::Ended => {}
                 Stage::Waiting => {
-                    self.stop_waiting(p);
-                    self.ended(p, Some(error), out);
+                    self.stop_waiting(piece_id);
+                    self.ended(piece_id, Some(error), out);
                 }
                 // The piece is runnable. `run` fails it if the mirror is fenced or has failed.
                 Stage::Ready => {}
                 Stage::EdgeWait => {
-                    self.edges.stop_waiting(p);
-                    self.finish(p, Some(error), out);
+                    self.edges.stop_waiting(piece_id);
+                    self.finish(piece_id, Some(error), out);
                 }
                 Stage::EdgeRead | Stage::Merging => {
-                    self.give_edges(p, out);
-                    self.finish(p, Some(error), out);
+                    self.give_edges(piece_id, out);
+                    self.finish(piece_id, Some(error), out);
                 }
-                Stage::Confirming => self.finish(p, Some(error), out),
-                Stage::Sent if self.pieces[p].kind == PieceKind::Read => {
-                    self.finish(p, Some(error), out);
+                Stage::Confirming => self.finish(piece_id, Some(error), out),
+                Stage::Sent if self.pieces[piece_id].kind == PieceKind::Read => {
+                    self.finish(piece_id, Some(error), out);
                 }
                 Stage::Sent => {
-                    if self.pieces[p].version != Version::ZERO {
-                        self.interrupt_write(p);
+                    if self.pieces[piece_id].version != Version::ZERO {
+                        self.interrupt_write(piece_id);
                     }
-                    self.finish(p, Some(error), out);
+                    self.finish(piece_id, Some(error), out);
                 }
                 Stage::Flushing => {
-                    self.flushes.remove_piece(p);
-                    self.finish(p, Some(error), out);
+                    self.flushes.remove_piece(piece_id);
+                    self.finish(piece_id, Some(error), out);
                 }
             }
         }

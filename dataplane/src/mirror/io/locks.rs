@@ -9,10 +9,10 @@ use crate::mirror::{Mirror, Phase};
 impl Mirror {
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     #[inline(always)]
-    pub(in crate::mirror) fn enter(&mut self, p: PieceId) {
-        let (chunk, region) = self.pieces[p].place();
+    pub(in crate::mirror) fn enter(&mut self, piece_id: PieceId) {
+        let (chunk, region) = self.pieces[piece_id].place();
         let held = self.is_held(chunk, region);
-        self.conflicts.enter(&mut self.pieces, p, held);
+        self.conflicts.enter(&mut self.pieces, piece_id, held);
         if held {
             self.want_region(chunk, region);
         }
@@ -33,26 +33,26 @@ impl Mirror {
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
     #[inline(always)]
-    pub(super) fn leave(&mut self, p: PieceId) {
-        let (c, region) = self.pieces[p].place();
-        let chunk = &self.chunks[c];
+    pub(super) fn leave(&mut self, piece_id: PieceId) {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let chunk = &self.chunks[chunk_no];
         // A task may wait until no piece holds a block of the region.
         self.sync_queue.tasks_due |= chunk.locked >> region & 1 != 0;
         let held = self.is_starting() || chunk.hold() >> region & 1 != 0;
-        self.conflicts.leave(&mut self.pieces, p, held);
+        self.conflicts.leave(&mut self.pieces, piece_id, held);
     }
 
     /// Removes a waiting piece from its queue.
-    pub(super) fn stop_waiting(&mut self, p: PieceId) {
-        let (chunk, region) = self.pieces[p].place();
+    pub(super) fn stop_waiting(&mut self, piece_id: PieceId) {
+        let (chunk, region) = self.pieces[piece_id].place();
         let held = self.is_held(chunk, region);
-        self.conflicts.stop_waiting(&mut self.pieces, p, held);
+        self.conflicts.stop_waiting(&mut self.pieces, piece_id, held);
     }
 
     /// Unlocks the piece's blocks and puts it at the front of the wait queue.
-    pub(in crate::mirror) fn step_back(&mut self, p: PieceId) {
-        self.conflicts.step_back(&mut self.pieces, p);
-        let (chunk, region) = self.pieces[p].place();
+    pub(in crate::mirror) fn step_back(&mut self, piece_id: PieceId) {
+        self.conflicts.step_back(&mut self.pieces, piece_id);
+        let (chunk, region) = self.pieces[piece_id].place();
         self.sync_queue.tasks_due |= self.chunks[chunk].locked >> region & 1 != 0;
     }
 
@@ -61,25 +61,23 @@ impl Mirror {
     pub(in crate::mirror) fn region_quiet(&self, chunk: ChunkNo, region: u8) -> bool {
         let there = &self.chunks[chunk];
         let counts = (there.in_sync | there.pending | there.active) & !there.lost;
-        let out = |p: PieceId| {
-            let piece = &self.pieces[p];
+        let out = |piece_id: PieceId| {
+            let piece = &self.pieces[piece_id];
             piece.stage == Stage::Ended && piece.kind != PieceKind::Read && piece.sent & counts != 0
         };
-        if self
-            .pieces
-            .ids()
-            .any(|p| self.pieces.is_used(p) && out(p) && self.pieces[p].place() == (chunk, region))
-        {
+        if self.pieces.ids().any(|piece_id| {
+            self.pieces.is_used(piece_id) && out(piece_id) && self.pieces[piece_id].place() == (chunk, region)
+        }) {
             return false;
         }
         self.conflicts.is_region_free(chunk, region)
     }
 
     /// Whether an outstanding request, even an abandoned one, may still modify the replica.
-    pub(in crate::mirror) fn may_change(&self, c: ChunkNo, slot: usize) -> bool {
-        let there = &self.chunks[c].slots[slot];
+    pub(in crate::mirror) fn may_change(&self, chunk_no: ChunkNo, slot: usize) -> bool {
+        let there = &self.chunks[chunk_no].slots[slot];
         self.requests.iter().any(|pending| {
-            self.changed_by(pending.purpose) == Some(c)
+            self.changed_by(pending.purpose) == Some(chunk_no)
                 && (pending.disk, pending.incarnation) == (there.disk, there.incarnation)
         })
     }

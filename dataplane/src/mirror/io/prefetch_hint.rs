@@ -13,8 +13,8 @@ impl Mirror {
     #[inline]
     pub fn prefetch_hint(&self, offset: u64, write: bool, mut visit: impl FnMut(VolumeDisk, ChunkRef, u16)) {
         let place = self.config.geometry.piece(offset / BLOCK as u64, 1);
-        let c = ChunkNo(place.chunk);
-        let Some(chunk) = self.chunks.get(c) else {
+        let chunk_no = ChunkNo(place.chunk);
+        let Some(chunk) = self.chunks.get(chunk_no) else {
             return;
         };
         let mut slots = chunk.readable();
@@ -25,7 +25,7 @@ impl Mirror {
             let slot = slots.trailing_zeros() as u8;
             slots &= slots - 1;
             let disk = VolumeDisk(chunk.slots[usize::from(slot)].disk);
-            visit(disk, self.chunk_ref(c, slot), place.extent);
+            visit(disk, self.chunk_ref(chunk_no, slot), place.extent);
         }
     }
 }

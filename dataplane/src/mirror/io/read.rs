@@ -17,33 +17,39 @@ const FAR_IF_LARGE: u32 = 160;
 
 impl Mirror {
     #[inline(never)]
-    pub(super) fn send_read(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].out > 0 {
+    pub(super) fn send_read(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].out > 0 {
             return;
         }
-        if self.pieces[p].level > 0 {
-            return self.read_base(p, out);
+        if self.pieces[piece_id].level > 0 {
+            return self.read_base(piece_id, out);
         }
-        let (c, tried) = (self.pieces[p].chunk, self.pieces[p].tried);
-        let (mut candidates, suspect) = (self.sources(p), self.suspect_disk.take());
+        let (chunk_no, tried) = (self.pieces[piece_id].chunk, self.pieces[piece_id].tried);
+        let (mut candidates, suspect) = (self.sources(piece_id), self.suspect_disk.take());
         if planted::on(Bug::ReadFromStale) {
-            candidates |= self.chunks[c].reachable & !tried;
+            candidates |= self.chunks[chunk_no].reachable & !tried;
         }
-        let disk_of = |slot: u8| self.chunks[c].slots[usize::from(slot)].disk;
+        let disk_of = |slot: u8| self.chunks[chunk_no].slots[usize::from(slot)].disk;
         let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
-        let same = self.disk_of_run(p).or(suspect).and_then(slot_on);
-        let Some(slot) = same.or_else(|| self.least_loaded_with(c, candidates, self.far_for(p))) else {
-            if self.chunks[c].all_asked(tried) && !self.compare_first(p) {
-                self.finish(p, Some(OpError::Io), out);
+        let same = self.disk_of_run(piece_id).or(suspect).and_then(slot_on);
+        let Some(slot) =
+            same.or_else(|| self.least_loaded_with(chunk_no, candidates, self.far_for(piece_id)))
+        else {
+            if self.chunks[chunk_no].all_asked(tried) && !self.compare_first(piece_id) {
+                self.finish(piece_id, Some(OpError::Io), out);
             }
             // Otherwise the piece waits for a replica, for its region, or for its timeout.
             return;
         };
-        self.last_read = (self.pieces[p].op, self.pieces[p].extent, disk_of(slot));
+        self.last_read = (
+            self.pieces[piece_id].op,
+            self.pieces[piece_id].extent,
+            disk_of(slot),
+        );
         // Only missing blocks are read, since a store reads straight into this memory, even bytes that turn
         // out bad.
-        let run = self.missing_run(p);
-        let whole = self.span(p, slot);
+        let run = self.missing_run(piece_id);
+        let whole = self.span(piece_id, slot);
         let first = run.trailing_zeros() as u8;
         let span = Span {
             first,
@@ -51,9 +57,9 @@ impl Mirror {
             ..whole
         };
         let data = self
-            .piece_data(p)
+            .piece_data(piece_id)
             .advance(usize::from(first - whole.first) * BLOCK);
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         piece.sent = 1 << slot;
         piece.out = 1;
         piece.tried |= 1 << slot;
@@ -63,35 +69,44 @@ impl Mirror {
             view: self.view,
             data,
         };
-        self.send_slot(c, slot, Purpose::Piece { piece: p, slot }, request, out);
+        self.send_slot(
+            chunk_no,
+            slot,
+            Purpose::Piece {
+                piece: piece_id,
+                slot,
+            },
+            request,
+            out,
+        );
     }
 
     /// The disk that was just asked for the extent before this piece. It can read both in one device operation.
     #[inline]
-    pub(in crate::mirror) fn disk_of_run(&self, p: PieceId) -> Option<u16> {
-        let (piece, (op, extent, disk)) = (&self.pieces[p], self.last_read);
+    pub(in crate::mirror) fn disk_of_run(&self, piece_id: PieceId) -> Option<u16> {
+        let (piece, (op, extent, disk)) = (&self.pieces[piece_id], self.last_read);
         let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
         follows.then_some(disk)
     }
 
     /// Called when no in-sync replica can read the piece's blocks. A rebuilding replica that is equal in the region may
     /// have them, so the piece is requeued behind a resync, at most once. Returns whether it was requeued.
-    pub(super) fn compare_first(&mut self, p: PieceId) -> bool {
-        let (c, region) = self.pieces[p].place();
-        let equal = self.chunks[c].equal(region);
-        if equal == 0 || std::mem::replace(&mut self.pieces[p].compared, true) {
+    pub(super) fn compare_first(&mut self, piece_id: PieceId) -> bool {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let equal = self.chunks[chunk_no].equal(region);
+        if equal == 0 || std::mem::replace(&mut self.pieces[piece_id].compared, true) {
             return false;
         }
-        self.unsettle(c, region);
-        self.read_again(p);
+        self.unsettle(chunk_no, region);
+        self.read_again(piece_id);
         true
     }
 
     /// The replicas to try next. After `compare_first` they include rebuilding ones, because the in-sync ones may not
     /// have retained the repaired data.
-    pub(super) fn sources(&self, p: PieceId) -> u8 {
-        let (c, region) = self.pieces[p].place();
-        let (chunk, piece) = (&self.chunks[c], &self.pieces[p]);
+    pub(super) fn sources(&self, piece_id: PieceId) -> u8 {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let (chunk, piece) = (&self.chunks[chunk_no], &self.pieces[piece_id]);
         match chunk.readable() & !piece.tried {
             0 if piece.compared && chunk.all_asked(piece.tried) => chunk.equal(region) & !piece.tried,
             in_sync => in_sync,
@@ -99,25 +114,25 @@ impl Mirror {
     }
 
     /// Requeues the piece, to read all of its blocks again.
-    fn read_again(&mut self, p: PieceId) {
-        let piece = &mut self.pieces[p];
+    fn read_again(&mut self, piece_id: PieceId) {
+        let piece = &mut self.pieces[piece_id];
         (piece.again, piece.tried) = (false, 0);
         piece.bad = block_mask(piece.first, piece.count);
-        self.step_back(p);
-        let (c, region) = self.pieces[p].place();
-        self.recheck_region(c, region);
+        self.step_back(piece_id);
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        self.recheck_region(chunk_no, region);
     }
 
     /// The candidate whose disk has the fewest outstanding requests.
     #[inline]
-    pub(in crate::mirror) fn least_loaded(&self, c: ChunkNo, candidates: u8) -> Option<u8> {
-        self.least_loaded_with(c, candidates, FAR)
+    pub(in crate::mirror) fn least_loaded(&self, chunk_no: ChunkNo, candidates: u8) -> Option<u8> {
+        self.least_loaded_with(chunk_no, candidates, FAR)
     }
 
     /// The requests that the network counts for, in the choice of a replica for this piece.
     #[inline]
-    pub(in crate::mirror) fn far_for(&self, p: PieceId) -> u32 {
-        let op = &self.ops[self.pieces[p].op as usize];
+    pub(in crate::mirror) fn far_for(&self, piece_id: PieceId) -> u32 {
+        let op = &self.ops[self.pieces[piece_id].op as usize];
         if op.end - op.first > BLOCKS_PER_EXTENT as u64 {
             FAR_IF_LARGE
         } else {
@@ -126,12 +141,12 @@ impl Mirror {
     }
 
     #[inline]
-    fn least_loaded_with(&self, c: ChunkNo, mut candidates: u8, far: u32) -> Option<u8> {
+    fn least_loaded_with(&self, chunk_no: ChunkNo, mut candidates: u8, far: u32) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
             let slot = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
-            let disk = &self.disks[usize::from(self.chunks[c].slots[usize::from(slot)].disk)];
+            let disk = &self.disks[usize::from(self.chunks[chunk_no].slots[usize::from(slot)].disk)];
             let load = disk.out + disk.direct + disk.handicap(far);
             if best.is_none_or(|(least, _)| load < least) {
                 best = Some((load, slot));
@@ -144,14 +159,14 @@ impl Mirror {
     #[inline]
     pub(in crate::mirror) fn read_reply(
         &mut self,
-        p: PieceId,
+        piece_id: PieceId,
         masks: (BlockMask, BlockMask, BlockMask, BlockMask),
         out: &mut Vec<Effect>,
     ) {
         let (holes, absent, bad, lost) = masks;
-        let asked = self.missing_run(p);
+        let asked = self.missing_run(piece_id);
         self.take_found(
-            p,
+            piece_id,
             Found {
                 asked,
                 holes,
@@ -164,7 +179,7 @@ impl Mirror {
     }
 
     /// Asks for the blocks that a read still lacks after an answer, or ends it.
-    pub(in crate::mirror) fn take_found(&mut self, p: PieceId, found: Found, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn take_found(&mut self, piece_id: PieceId, found: Found, out: &mut Vec<Effect>) {
         let Found {
             asked,
             holes,
@@ -172,7 +187,7 @@ impl Mirror {
             bad,
             lost,
         } = found;
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         let bad = if planted::on(Bug::AnswerBadBlock) { 0 } else { bad };
         let holes = holes & asked & !absent;
         piece.absent |= absent & asked;
@@ -182,69 +197,73 @@ impl Mirror {
             // The next run of blocks may be read from any replica.
             piece.tried = 0;
         }
-        let (bad, lost, c) = (piece.bad, piece.lost, piece.chunk);
+        let (bad, lost, chunk_no) = (piece.bad, piece.lost, piece.chunk);
         if holes != 0 {
-            self.zero_runs(p, holes, out);
+            self.zero_runs(piece_id, holes, out);
         }
-        if bad != 0 && self.pieces[p].level > 0 {
-            return self.send_read(p, out);
+        if bad != 0 && self.pieces[piece_id].level > 0 {
+            return self.send_read(piece_id, out);
         }
         if bad != 0 {
             if !planted::on(Bug::SkipReadRepair) {
-                self.check_region(self.pieces[p].place());
+                self.check_region(self.pieces[piece_id].place());
             }
             self.counts.read_repairs += u64::from(bad.count_ones());
-            return self.send_read(p, out);
+            return self.send_read(piece_id, out);
         }
         if lost != 0 {
-            if !self.seeks_in_stripes(p, lost) {
-                return self.finish(p, Some(OpError::Io), out);
+            if !self.seeks_in_stripes(piece_id, lost) {
+                return self.finish(piece_id, Some(OpError::Io), out);
             }
-            self.pieces[p].absent |= std::mem::take(&mut self.pieces[p].lost);
+            self.pieces[piece_id].absent |= std::mem::take(&mut self.pieces[piece_id].lost);
         }
-        if self.pieces[p].absent != 0 {
-            let absent = std::mem::take(&mut self.pieces[p].absent);
-            if self.has_sought_in_vain(p, absent) {
-                return self.finish(p, Some(OpError::Io), out);
+        if self.pieces[piece_id].absent != 0 {
+            let absent = std::mem::take(&mut self.pieces[piece_id].absent);
+            if self.has_sought_in_vain(piece_id, absent) {
+                return self.finish(piece_id, Some(OpError::Io), out);
             }
-            if self.descend(p) {
-                self.pieces[p].bad = absent;
-                return self.send_read(p, out);
+            if self.descend(piece_id) {
+                self.pieces[piece_id].bad = absent;
+                return self.send_read(piece_id, out);
             }
-            self.zero_runs(p, absent, out);
+            self.zero_runs(piece_id, absent, out);
         }
-        let skips = planted::on(Bug::BaseAnswerUnconfirmed) && self.pieces[p].level > 0;
+        let skips = planted::on(Bug::BaseAnswerUnconfirmed) && self.pieces[piece_id].level > 0;
         if self.leased || planted::on(Bug::ReadUnconfirmed) || skips {
-            return self.finish(p, None, out);
+            return self.finish(piece_id, None, out);
         }
         // A newer owner may have sealed a replica before this read completed. Before it writes, a newer owner seals at
         // least one replica that is required here, so asking all of them after the read detects it.
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         let required = chunk.in_sync | chunk.pending;
         self.confirms = self.confirms.wrapping_add(1);
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         (piece.stage, piece.need, piece.turn) = (Stage::Confirming, required, self.confirms);
-        self.confirm(p, out);
+        self.confirm(piece_id, out);
     }
 
     /// Asks the replicas that have not confirmed yet.
-    fn confirm(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let c = self.pieces[p].chunk;
-        let chunk = &self.chunks[c];
+    fn confirm(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let chunk_no = self.pieces[piece_id].chunk;
+        let chunk = &self.chunks[chunk_no];
         let (required, lost) = (chunk.in_sync | chunk.pending, chunk.lost);
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         piece.need &= required;
         if piece.need == 0 {
-            return self.finish(p, None, out);
+            return self.finish(piece_id, None, out);
         }
         let turn = piece.turn;
         let mut ask = piece.need & !lost & !piece.sent;
         while ask != 0 {
             let slot = ask.trailing_zeros() as u8;
             ask &= ask - 1;
-            self.pieces[p].sent |= 1 << slot;
-            let purpose = Purpose::Confirm { piece: p, slot, turn };
-            self.send_slot(c, slot, purpose, Request::Confirm, out);
+            self.pieces[piece_id].sent |= 1 << slot;
+            let purpose = Purpose::Confirm {
+                piece: piece_id,
+                slot,
+                turn,
+            };
+            self.send_slot(chunk_no, slot, purpose, Request::Confirm, out);
         }
     }
 
@@ -256,37 +275,42 @@ impl Mirror {
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let Purpose::Confirm { piece: p, slot, turn } = pending.purpose else {
+        let Purpose::Confirm {
+            piece: piece_id,
+            slot,
+            turn,
+        } = pending.purpose
+        else {
             return;
         };
-        let piece = &self.pieces[p];
-        if !self.pieces.is_used(p) || piece.stage != Stage::Confirming || piece.turn != turn {
+        let piece = &self.pieces[piece_id];
+        if !self.pieces.is_used(piece_id) || piece.stage != Stage::Confirming || piece.turn != turn {
             return;
         }
-        let c = piece.chunk;
-        let (chunk, bit) = (&self.chunks[c], 1 << slot);
+        let chunk_no = piece.chunk;
+        let (chunk, bit) = (&self.chunks[chunk_no], 1 << slot);
         let present = chunk.slots[usize::from(slot)].incarnation == pending.incarnation;
         let good = present && chunk.lost & bit == 0 && reply == Some(Reply::Done);
         if present {
-            self.pieces[p].sent &= !bit;
+            self.pieces[piece_id].sent &= !bit;
         }
         if good {
-            self.pieces[p].need &= !bit;
+            self.pieces[piece_id].need &= !bit;
         } else if let Some(Reply::Refused(status)) = reply {
-            self.slot_refused(c, slot, pending.incarnation, status, out);
+            self.slot_refused(chunk_no, slot, pending.incarnation, status, out);
         }
-        self.recheck_piece(p, out);
+        self.recheck_piece(piece_id, out);
     }
 
     /// Sets whether the lease is known to be valid, in which case one replica suffices for a read. Initially true.
     pub fn set_leased(&mut self, leased: bool, out: &mut Vec<Effect>) {
         self.leased = leased;
         if leased {
-            for p in self.pieces.ids() {
-                let piece = &self.pieces[p];
-                if self.pieces.is_used(p) && piece.stage == Stage::Confirming && !piece.again {
+            for piece_id in self.pieces.ids() {
+                let piece = &self.pieces[piece_id];
+                if self.pieces.is_used(piece_id) && piece.stage == Stage::Confirming && !piece.again {
                     // Its confirmations are not needed any more.
-                    self.finish(p, None, out);
+                    self.finish(piece_id, None, out);
                 }
             }
         }
@@ -299,22 +323,22 @@ impl Mirror {
     }
 
     /// The first run of blocks that a read still lacks.
-    pub(in crate::mirror) fn missing_run(&self, p: PieceId) -> BlockMask {
-        let bad = self.pieces[p].bad;
+    pub(in crate::mirror) fn missing_run(&self, piece_id: PieceId) -> BlockMask {
+        let bad = self.pieces[piece_id].bad;
         let first = bad.trailing_zeros();
         let count = (!(bad >> first)).trailing_zeros();
         block_mask(first as u8, count as u8)
     }
 
     /// Has the replicas of a region verified. Its chunk must be loaded.
-    pub(in crate::mirror) fn check_region(&mut self, (c, region): (ChunkNo, u8)) {
-        self.chunks[c].check |= 1 << region;
-        self.queue_work(c);
+    pub(in crate::mirror) fn check_region(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        self.chunks[chunk_no].check |= 1 << region;
+        self.queue_work(chunk_no);
     }
 
-    fn zero_runs(&mut self, p: PieceId, mut holes: BlockMask, out: &mut Vec<Effect>) {
-        let first = self.pieces[p].first;
-        let data = self.piece_data(p);
+    fn zero_runs(&mut self, piece_id: PieceId, mut holes: BlockMask, out: &mut Vec<Effect>) {
+        let first = self.pieces[piece_id].first;
+        let data = self.piece_data(piece_id);
         while holes != 0 {
             let from = holes.trailing_zeros();
             let run = (!(holes >> from)).trailing_zeros();
@@ -327,43 +351,43 @@ impl Mirror {
     }
 
     /// Checks a piece again after the replicas of its chunk changed.
-    pub(in crate::mirror) fn recheck_piece(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        match (self.pieces[p].kind, self.pieces[p].stage) {
-            (_, Stage::Confirming) if !self.pieces[p].again => self.confirm(p, out),
+    pub(in crate::mirror) fn recheck_piece(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        match (self.pieces[piece_id].kind, self.pieces[piece_id].stage) {
+            (_, Stage::Confirming) if !self.pieces[piece_id].again => self.confirm(piece_id, out),
             // A resync may replace the data that was read.
-            (_, Stage::Confirming) => self.read_again(p),
-            (PieceKind::Read, Stage::Sent) if self.pieces[p].out == 0 => {
-                if self.pieces[p].again {
-                    self.pieces[p].again = false;
-                    self.pieces[p].tried = 0;
-                    self.step_back(p);
-                    let (c, region) = self.pieces[p].place();
-                    self.recheck_region(c, region);
+            (_, Stage::Confirming) => self.read_again(piece_id),
+            (PieceKind::Read, Stage::Sent) if self.pieces[piece_id].out == 0 => {
+                if self.pieces[piece_id].again {
+                    self.pieces[piece_id].again = false;
+                    self.pieces[piece_id].tried = 0;
+                    self.step_back(piece_id);
+                    let (chunk_no, region) = self.pieces[piece_id].place();
+                    self.recheck_region(chunk_no, region);
                 } else {
-                    self.send_read(p, out);
+                    self.send_read(piece_id, out);
                 }
             }
-            (_, Stage::Sent) => self.settle(p, out),
-            (_, Stage::EdgeRead) if self.pieces[p].out == 0 => {
-                if self.pieces[p].again {
-                    self.pieces[p].again = false;
-                    self.give_edges(p, out);
-                    self.step_back(p);
-                    let (c, region) = self.pieces[p].place();
-                    self.recheck_region(c, region);
+            (_, Stage::Sent) => self.settle(piece_id, out),
+            (_, Stage::EdgeRead) if self.pieces[piece_id].out == 0 => {
+                if self.pieces[piece_id].again {
+                    self.pieces[piece_id].again = false;
+                    self.give_edges(piece_id, out);
+                    self.step_back(piece_id);
+                    let (chunk_no, region) = self.pieces[piece_id].place();
+                    self.recheck_region(chunk_no, region);
                 } else {
-                    self.send_edges(p, out);
+                    self.send_edges(piece_id, out);
                 }
             }
-            (_, Stage::EdgeWait) if self.pieces[p].again => {
-                self.pieces[p].again = false;
-                self.edges.stop_waiting(p);
-                self.step_back(p);
-                let (c, region) = self.pieces[p].place();
-                self.recheck_region(c, region);
+            (_, Stage::EdgeWait) if self.pieces[piece_id].again => {
+                self.pieces[piece_id].again = false;
+                self.edges.stop_waiting(piece_id);
+                self.step_back(piece_id);
+                let (chunk_no, region) = self.pieces[piece_id].place();
+                self.recheck_region(chunk_no, region);
             }
             // The driver is merging; `merged` checks whether the chunk is ready.
-            (_, Stage::Merging) => self.pieces[p].again = false,
+            (_, Stage::Merging) => self.pieces[piece_id].again = false,
             _ => {}
         }
     }

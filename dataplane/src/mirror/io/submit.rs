@@ -134,19 +134,19 @@ impl Mirror {
             OpKind::Write => PieceKind::Write,
             OpKind::Zero { .. } | OpKind::Discard | OpKind::Flush => PieceKind::Zero,
         };
-        let p = self.pieces.take();
-        let c = ChunkNo(place.chunk);
-        self.load(c);
-        let chunk = &mut self.chunks[c];
+        let piece_id = self.pieces.take();
+        let chunk_no = ChunkNo(place.chunk);
+        self.load(chunk_no);
+        let chunk = &mut self.chunks[chunk_no];
         chunk.pieces += 1;
         if !chunk.ready {
             // An operation now waits for the chunk, which raises its priority.
-            self.touch(c);
+            self.touch(chunk_no);
         }
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         *piece = Piece {
             op: id,
-            chunk: c,
+            chunk: chunk_no,
             extent: place.extent,
             first: place.first,
             count: place.count,
@@ -161,27 +161,27 @@ impl Mirror {
             copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
             piece.crc = self.crc;
         }
-        self.enter(p);
+        self.enter(piece_id);
     }
 
     /// Starts the I/O of a piece that holds its blocks.
-    pub(in crate::mirror) fn run(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].stage != Stage::Ready {
+    pub(in crate::mirror) fn run(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].stage != Stage::Ready {
             return;
         }
         if matches!(self.phase, Phase::Fenced | Phase::Failed) {
-            return self.finish(p, Some(OpError::Gone), out);
+            return self.finish(piece_id, Some(OpError::Gone), out);
         }
-        let (c, region) = self.pieces[p].place();
-        if self.is_withheld(c) {
-            return self.finish(p, Some(OpError::Io), out);
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        if self.is_withheld(chunk_no) {
+            return self.finish(piece_id, Some(OpError::Io), out);
         }
-        if !self.chunks[c].ready {
+        if !self.chunks[chunk_no].ready {
             // The replicas were lost and came back since the piece took its blocks.
-            self.step_back(p);
-            return self.recheck_region(c, region);
+            self.step_back(piece_id);
+            return self.recheck_region(chunk_no, region);
         }
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         match piece.kind {
             PieceKind::Read => {
                 piece.stage = Stage::Sent;
@@ -191,17 +191,17 @@ impl Mirror {
                     piece.bad = block_mask(piece.first, piece.count);
                 }
                 if self.coding.is_on {
-                    self.skip_mirror(p, out);
+                    self.skip_mirror(piece_id, out);
                 }
-                self.send_read(p, out);
+                self.send_read(piece_id, out);
             }
-            PieceKind::Write if piece.edges != 0 => self.read_edges(p, out),
+            PieceKind::Write if piece.edges != 0 => self.read_edges(piece_id, out),
             PieceKind::Write | PieceKind::Zero => {
                 piece.stage = Stage::Sent;
-                if (piece.kind == PieceKind::Write || self.admit_zeros(p, out))
-                    && (!self.coding.is_on || self.admit_write(p, out))
+                if (piece.kind == PieceKind::Write || self.admit_zeros(piece_id, out))
+                    && (!self.coding.is_on || self.admit_write(piece_id, out))
                 {
-                    self.send_write(p, out);
+                    self.send_write(piece_id, out);
                 }
             }
         }

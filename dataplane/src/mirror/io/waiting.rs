@@ -11,7 +11,8 @@ impl Mirror {
     /// background work.
     pub fn sample_waits(&self, time: u64, mut report: impl FnMut(Wait, u64)) {
         let is_rebuild = self.backlog().is_some_and(Backlog::is_rebuild);
-        let time_of = |p: PieceId| time / u64::from(self.ops[self.pieces[p].op as usize].left.max(1));
+        let time_of =
+            |piece_id: PieceId| time / u64::from(self.ops[self.pieces[piece_id].op as usize].left.max(1));
         for pending in self.requests.iter() {
             let disk = VolumeDisk(pending.disk);
             match pending.purpose {
@@ -30,15 +31,15 @@ impl Mirror {
             }
         }
         let (mut decoding, mut preparing) = (0, 0);
-        for p in self
+        for piece_id in self
             .pieces
             .ids()
-            .filter(|&p| self.pieces.is_used(p) && self.pieces[p].out == 0)
+            .filter(|&piece_id| self.pieces.is_used(piece_id) && self.pieces[piece_id].out == 0)
         {
-            match self.wait_of(p, is_rebuild) {
-                _ if self.pieces[p].decoder.is_some() => decoding += time_of(p),
-                Wait::Other(Cause::Replicas) => preparing += time_of(p),
-                wait => report(wait, time_of(p)),
+            match self.wait_of(piece_id, is_rebuild) {
+                _ if self.pieces[piece_id].decoder.is_some() => decoding += time_of(piece_id),
+                Wait::Other(Cause::Replicas) => preparing += time_of(piece_id),
+                wait => report(wait, time_of(piece_id)),
             }
         }
         self.divide(
@@ -61,8 +62,8 @@ impl Mirror {
             |purpose| matches!(purpose, Purpose::Flush { .. }),
             &mut report,
         );
-        for (d, disk) in (0..).zip(self.disks.iter()).filter(|(_, disk)| disk.direct > 0) {
-            report(Wait::Disk(VolumeDisk(d)), u64::from(disk.direct) * time);
+        for (disk_no, disk) in (0..).zip(self.disks.iter()).filter(|(_, disk)| disk.direct > 0) {
+            report(Wait::Disk(VolumeDisk(disk_no)), u64::from(disk.direct) * time);
         }
     }
 
@@ -79,8 +80,8 @@ impl Mirror {
     }
 
     /// What a piece without a request waits for.
-    fn wait_of(&self, p: PieceId, is_rebuild: bool) -> Wait {
-        let piece = &self.pieces[p];
+    fn wait_of(&self, piece_id: PieceId, is_rebuild: bool) -> Wait {
+        let piece = &self.pieces[piece_id];
         let (chunk, region) = (&self.chunks[piece.chunk], piece.place().1);
         let is_held = chunk.hold() >> region & 1 != 0;
         Wait::Other(match piece.stage {

@@ -10,43 +10,43 @@ use crate::planted::{self, Bug};
 use crate::replica::{Cover, Request};
 
 impl Mirror {
-    pub(super) fn send_write(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let (chunk, region) = self.pieces[p].place();
+    pub(super) fn send_write(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let (chunk, region) = self.pieces[piece_id].place();
         let chunk = &mut self.chunks[chunk];
         let (need, send) = chunk.targets(region);
         chunk.shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresWrite)) << region);
-        self.pieces[p].need = need;
-        self.send_to(p, send, out);
+        self.pieces[piece_id].need = need;
+        self.send_to(piece_id, send, out);
         if send == 0 {
-            self.settle(p, out);
+            self.settle(piece_id, out);
         }
     }
 
     #[inline(always)]
-    fn epoch_of(&self, p: PieceId) -> Version {
+    fn epoch_of(&self, piece_id: PieceId) -> Version {
         if self.coding.is_on {
-            self.coded_epoch(p)
+            self.coded_epoch(piece_id)
         } else {
             self.epoch
         }
     }
 
-    fn send_to(&mut self, p: PieceId, slots: u8, out: &mut Vec<Effect>) {
+    fn send_to(&mut self, piece_id: PieceId, slots: u8, out: &mut Vec<Effect>) {
         if slots == 0 {
             return;
         }
-        if self.pieces[p].version == Version::ZERO {
-            self.pieces[p].version = self.next_version(out);
-            self.pieces[p].epoch = self.epoch_of(p);
-            self.writes.add(&mut self.pieces, p);
+        if self.pieces[piece_id].version == Version::ZERO {
+            self.pieces[piece_id].version = self.next_version(out);
+            self.pieces[piece_id].epoch = self.epoch_of(piece_id);
+            self.writes.add(&mut self.pieces, piece_id);
         }
-        let data = self.piece_data(p);
+        let data = self.piece_data(piece_id);
         let mut left = slots;
         while left != 0 {
             let slot = left.trailing_zeros() as u8;
             left &= left - 1;
-            let span = self.span(p, slot);
-            let piece = &mut self.pieces[p];
+            let span = self.span(piece_id, slot);
+            let piece = &mut self.pieces[piece_id];
             piece.sent |= 1 << slot;
             piece.out += 1;
             let request = if piece.kind == PieceKind::Zero {
@@ -80,21 +80,30 @@ impl Mirror {
                 }
             };
             let chunk = piece.chunk;
-            self.send_slot(chunk, slot, Purpose::Piece { piece: p, slot }, request, out);
+            self.send_slot(
+                chunk,
+                slot,
+                Purpose::Piece {
+                    piece: piece_id,
+                    slot,
+                },
+                request,
+                out,
+            );
         }
     }
 
     /// Completes, fails or resends a write after replies arrived or replicas changed.
-    pub(super) fn settle(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        if self.pieces[p].stage != Stage::Sent || self.pieces[p].kind == PieceKind::Read {
+    pub(super) fn settle(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        if self.pieces[piece_id].stage != Stage::Sent || self.pieces[piece_id].kind == PieceKind::Read {
             return;
         }
-        let (c, region) = self.pieces[p].place();
-        let (required, _) = self.chunks[c].targets(region);
-        let chunk = &self.chunks[c];
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let (required, _) = self.chunks[chunk_no].targets(region);
+        let chunk = &self.chunks[chunk_no];
         let (lost, in_sync, pending) = (chunk.lost, chunk.in_sync, chunk.pending);
         let counts = in_sync | pending | chunk.active;
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         piece.need &= required;
         if piece.acked & required == 0 {
             // All required replicas may have been replaced by others that lack the write.
@@ -107,16 +116,16 @@ impl Mirror {
             piece.need &= !lost;
         }
         if piece.need == 0 && required != 0 {
-            if !self.may_await_stamp || !self.write_awaits_stamp(p) {
-                self.written(p, out);
+            if !self.may_await_stamp || !self.write_awaits_stamp(piece_id) {
+                self.written(piece_id, out);
             }
             return;
         }
         if piece.sent & counts & !lost != 0 {
             return;
         }
-        let epoch = self.epoch_of(p);
-        let piece = &mut self.pieces[p];
+        let epoch = self.epoch_of(piece_id);
+        let piece = &mut self.pieces[piece_id];
         // A write that is sent again in another epoch reaches another record, and only some replicas have it in the first.
         let is_due = piece.need & !lost & !piece.no_space != 0;
         let crosses =
@@ -126,11 +135,11 @@ impl Mirror {
             // needs a resync, because some replicas may have the write and the retry may fail.
             (piece.again, piece.need, piece.acked, piece.no_space) = (false, 0, 0, 0);
             if piece.since != Version::ZERO {
-                self.interrupt_write(p);
+                self.interrupt_write(piece_id);
             }
-            self.writes.remove(&mut self.pieces, p);
-            self.step_back(p);
-            self.recheck_region(c, region);
+            self.writes.remove(&mut self.pieces, piece_id);
+            self.step_back(piece_id);
+            self.recheck_region(chunk_no, region);
             return;
         }
         let refused = piece.no_space & piece.need;
@@ -142,7 +151,7 @@ impl Mirror {
                 // is lost or its promotion is undecided, the control state may still drop that one instead.
                 let (holds, fulls) = (have & in_sync & !lost, refused & !lost);
                 if holds != 0 && fulls != 0 {
-                    self.lose_slots(c, fulls, ReplicaFault::NoSpace);
+                    self.lose_slots(chunk_no, fulls, ReplicaFault::NoSpace);
                 }
                 return;
             }
@@ -151,16 +160,16 @@ impl Mirror {
                 // region is copied again.
                 let acked = piece.acked;
                 if acked != 0 {
-                    self.unclean(c, acked, region);
-                    self.recheck_region(c, region);
+                    self.unclean(chunk_no, acked, region);
+                    self.recheck_region(chunk_no, region);
                 }
-                if self.ops[self.pieces[p].op as usize].kind == OpKind::Discard {
-                    return self.discard_refused(p, out);
+                if self.ops[self.pieces[piece_id].op as usize].kind == OpKind::Discard {
+                    return self.discard_refused(piece_id, out);
                 }
                 if self.expects_room() {
-                    return self.wait_for_room(p);
+                    return self.wait_for_room(piece_id);
                 }
-                return self.finish(p, Some(OpError::NoSpace), out);
+                return self.finish(piece_id, Some(OpError::NoSpace), out);
             }
         }
         let missing = piece.need & !lost & !piece.no_space;
@@ -169,48 +178,49 @@ impl Mirror {
             // could follow a newer write to other blocks of the extent, and the replicas' versions would differ.
             // `write_order` keeps the first version, because some replica may have only that.
             (piece.acked, piece.no_space, piece.version) = (0, 0, Version::ZERO);
-            self.send_write(p, out);
+            self.send_write(piece_id, out);
         }
     }
 
-    fn written(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let (c, region) = self.pieces[p].place();
-        if self.pieces[p].kind == PieceKind::Zero && self.chunks[c].given_up >> region & 1 != 0 {
+    fn written(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        if self.pieces[piece_id].kind == PieceKind::Zero && self.chunks[chunk_no].given_up >> region & 1 != 0
+        {
             // This may have been the region's last lost block. Zeroed blocks occupy space until a comparison removes
             // the given-up mark.
-            self.check_region(self.pieces[p].place());
+            self.check_region(self.pieces[piece_id].place());
         }
-        if self.pieces[p].has_zeroed {
-            self.flushes.note_zeros(self.pieces[p].version);
-            self.sweep_later(c, region);
+        if self.pieces[piece_id].has_zeroed {
+            self.flushes.note_zeros(self.pieces[piece_id].version);
+            self.sweep_later(chunk_no, region);
         }
-        if let Some(slot) = self.chunks[c].sole()
+        if let Some(slot) = self.chunks[chunk_no].sole()
             && !planted::on(Bug::SoleCopyUnflushed)
         {
-            if self.chunks[c].readable() == 0 {
+            if self.chunks[chunk_no].readable() == 0 {
                 // The replica was lost after it answered, perhaps with the write. It gets the write again on its return.
-                return self.unwritten(p);
+                return self.unwritten(piece_id);
             }
-            let disk = self.chunks[c].slots[usize::from(slot)].disk;
+            let disk = self.chunks[chunk_no].slots[usize::from(slot)].disk;
             let want = self.flushes.seq();
             // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {
-                let piece = &mut self.pieces[p];
+                let piece = &mut self.pieces[piece_id];
                 (piece.stage, piece.want, piece.flush_disk) = (Stage::Flushing, want, disk);
-                self.flushes.add_piece(p);
+                self.flushes.add_piece(piece_id);
                 self.flush_disk(usize::from(disk), out);
                 return;
             }
         }
-        self.finish(p, None, out);
+        self.finish(piece_id, None, out);
     }
 
     /// The only replica of a write was lost before it was flushed: the write is sent again.
     #[cold]
-    pub(in crate::mirror) fn unwritten(&mut self, p: PieceId) {
-        let (c, region) = self.pieces[p].place();
-        let (need, _) = self.chunks[c].targets(region);
-        let piece = &mut self.pieces[p];
+    pub(in crate::mirror) fn unwritten(&mut self, piece_id: PieceId) {
+        let (chunk_no, region) = self.pieces[piece_id].place();
+        let (need, _) = self.chunks[chunk_no].targets(region);
+        let piece = &mut self.pieces[piece_id];
         (piece.stage, piece.need, piece.acked) = (Stage::Sent, need, 0);
     }
 }

@@ -249,8 +249,8 @@ impl Chunk {
             self.reachable,
             self.copies,
         ) = (0, 0, 0, 0, 0, 0);
-        for (i, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
-            let bit = 1u8 << i;
+        for (slot_no, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
+            let bit = 1u8 << slot_no;
             let when = |is: bool| if is { bit } else { 0 };
             self.copies += 1;
             self.in_sync |= when(slot.state == SlotState::InSync);
@@ -300,7 +300,7 @@ impl Chunk {
     /// Whether an in-sync replica whose disk was lost is waited for instead of dropped. That is so while all trusted
     /// replicas are suspect: it may have records that they lost.
     pub(crate) fn awaits(&self, slot: &Slot) -> bool {
-        let is_suspect = |i: u8| self.slots[usize::from(i)].suspect;
+        let is_suspect = |slot_no: u8| self.slots[usize::from(slot_no)].suspect;
         slot.lost == ReplicaFault::Disk && self.unsettled != 0 && slots(self.readable()).all(is_suspect)
     }
 
@@ -346,8 +346,8 @@ impl Chunk {
     }
 
     /// Whether the replica is being rebuilt and equal everywhere.
-    pub(crate) fn is_complete(&self, i: usize) -> bool {
-        let slot = &self.slots[i];
+    pub(crate) fn is_complete(&self, slot_no: usize) -> bool {
+        let slot = &self.slots[slot_no];
         let rebuilding = slot.used && slot.state == SlotState::Rebuilding && slot.lost == ReplicaFault::No;
         rebuilding && slot.active && slot.clean == !0 && self.ready && self.unsettled == 0
     }

@@ -42,24 +42,24 @@ impl Chunks {
     }
 
     #[inline]
-    pub(crate) fn is_loaded(&self, c: ChunkNo) -> bool {
-        self.places[c] != NIL
+    pub(crate) fn is_loaded(&self, chunk_no: ChunkNo) -> bool {
+        self.places[chunk_no] != NIL
     }
 
     pub(crate) fn loaded(&self) -> u32 {
         self.loaded.live() as u32
     }
 
-    pub(crate) fn load(&mut self, c: ChunkNo, chunk: Chunk) {
+    pub(crate) fn load(&mut self, chunk_no: ChunkNo, chunk: Chunk) {
         self.count();
         let place = self.loaded.take();
         self.loaded[place] = chunk;
-        self.numbers.resize(self.loaded.len() as usize, c);
-        (self.numbers[place as usize], self.places[c]) = (c, place);
+        self.numbers.resize(self.loaded.len() as usize, chunk_no);
+        (self.numbers[place as usize], self.places[chunk_no]) = (chunk_no, place);
     }
 
-    pub(crate) fn unload(&mut self, c: ChunkNo) {
-        let place = std::mem::replace(&mut self.places[c], NIL);
+    pub(crate) fn unload(&mut self, chunk_no: ChunkNo) {
+        let place = std::mem::replace(&mut self.places[chunk_no], NIL);
         self.loaded.give(place);
     }
 
@@ -72,25 +72,25 @@ impl Chunks {
 
     /// The chunk, if it is loaded.
     #[inline]
-    pub(crate) fn get(&self, c: ChunkNo) -> Option<&Chunk> {
-        let place = *self.places.get(c.to_usize())?;
-        (place != NIL).then(|| &self[c])
+    pub(crate) fn get(&self, chunk_no: ChunkNo) -> Option<&Chunk> {
+        let place = *self.places.get(chunk_no.to_usize())?;
+        (place != NIL).then(|| &self[chunk_no])
     }
 }
 
 impl std::ops::Index<ChunkNo> for Chunks {
     type Output = Chunk;
     #[inline(always)]
-    fn index(&self, c: ChunkNo) -> &Chunk {
+    fn index(&self, chunk_no: ChunkNo) -> &Chunk {
         self.count();
-        &self.loaded[self.places[c]]
+        &self.loaded[self.places[chunk_no]]
     }
 }
 
 impl std::ops::IndexMut<ChunkNo> for Chunks {
     #[inline]
-    fn index_mut(&mut self, c: ChunkNo) -> &mut Chunk {
+    fn index_mut(&mut self, chunk_no: ChunkNo) -> &mut Chunk {
         self.count();
-        &mut self.loaded[self.places[c]]
+        &mut self.loaded[self.places[chunk_no]]
     }
 }

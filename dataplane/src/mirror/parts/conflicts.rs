@@ -66,12 +66,12 @@ impl Table {
             return None;
         }
         let key = Self::key(chunk, extent);
-        let mut i = self.home(key);
+        let mut bucket = self.home(key);
         loop {
-            match self.entries[i].key {
+            match self.entries[bucket].key {
                 0 => return None,
-                k if k == key => return Some(i),
-                _ => i = (i + 1) & (self.entries.len() - 1),
+                k if k == key => return Some(bucket),
+                _ => bucket = (bucket + 1) & (self.entries.len() - 1),
             }
         }
     }
@@ -82,17 +82,17 @@ impl Table {
             self.grow();
         }
         let key = Self::key(chunk, extent);
-        let mut i = self.home(key);
+        let mut bucket = self.home(key);
         loop {
-            match self.entries[i].key {
+            match self.entries[bucket].key {
                 0 => break,
-                k if k == key => return i,
-                _ => i = (i + 1) & (self.entries.len() - 1),
+                k if k == key => return bucket,
+                _ => bucket = (bucket + 1) & (self.entries.len() - 1),
             }
         }
-        self.entries[i] = Entry { key, ..FREE };
+        self.entries[bucket] = Entry { key, ..FREE };
         self.live += 1;
-        i
+        bucket
     }
 
     #[cold]
@@ -100,29 +100,29 @@ impl Table {
         let old = std::mem::take(&mut self.entries);
         self.entries = vec![FREE; (old.len() * 2).max(64)];
         for entry in old.into_iter().filter(|entry| entry.key != 0) {
-            let mut i = self.home(entry.key);
-            while self.entries[i].key != 0 {
-                i = (i + 1) & (self.entries.len() - 1);
+            let mut bucket = self.home(entry.key);
+            while self.entries[bucket].key != 0 {
+                bucket = (bucket + 1) & (self.entries.len() - 1);
             }
-            self.entries[i] = entry;
+            self.entries[bucket] = entry;
         }
     }
 
     /// Removes an entry and shifts later ones back, so that no probe sequence ends early.
     fn remove(&mut self, mut hole: usize) {
         let mask = self.entries.len() - 1;
-        let mut i = hole;
+        let mut bucket = hole;
         loop {
-            i = (i + 1) & mask;
-            let key = self.entries[i].key;
+            bucket = (bucket + 1) & mask;
+            let key = self.entries[bucket].key;
             if key == 0 {
                 break;
             }
             let home = self.home(key);
             // The entry may move into the hole unless its home bucket lies after the hole.
-            if (i.wrapping_sub(home) & mask) >= (i.wrapping_sub(hole) & mask) {
-                self.entries[hole] = self.entries[i];
-                hole = i;
+            if (bucket.wrapping_sub(home) & mask) >= (bucket.wrapping_sub(hole) & mask) {
+                self.entries[hole] = self.entries[bucket];
+                hole = bucket;
             }
         }
         self.entries[hole] = FREE;
@@ -151,9 +151,9 @@ fn conflicts(writes: BlockMask, reads: BlockMask, kind: PieceKind, mask: BlockMa
     }
 }
 
-fn conflicts_with_waiting(pieces: &Pieces, mut w: PieceId, kind: PieceKind, mask: BlockMask) -> bool {
-    while w != PieceId::NONE {
-        let other = &pieces[w];
+fn conflicts_with_waiting(pieces: &Pieces, mut waiting: PieceId, kind: PieceKind, mask: BlockMask) -> bool {
+    while waiting != PieceId::NONE {
+        let other = &pieces[waiting];
         if blocks(other) & mask != 0 && !(kind == PieceKind::Read && other.kind == PieceKind::Read) {
             let bug = if kind == PieceKind::Read {
                 Bug::ReadsIgnoreConflicts
@@ -162,7 +162,7 @@ fn conflicts_with_waiting(pieces: &Pieces, mut w: PieceId, kind: PieceKind, mask
             };
             return !planted::on(bug);
         }
-        w = other.next;
+        waiting = other.next;
     }
     false
 }
@@ -191,64 +191,64 @@ impl Conflicts {
 
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     #[inline(always)]
-    pub(crate) fn enter(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
-        let piece = &pieces[p];
+    pub(crate) fn enter(&mut self, pieces: &mut Pieces, piece_id: PieceId, held: bool) {
+        let piece = &pieces[piece_id];
         let (kind, mask) = (piece.kind, blocks(piece));
-        let i = self.table.find_or_add(piece.chunk, piece.extent);
-        let entry = self.table.entries[i];
+        let bucket = self.table.find_or_add(piece.chunk, piece.extent);
+        let entry = self.table.entries[bucket];
         let free = !held
             && (!conflicts(entry.writes, entry.reads, kind, mask)
                 && (entry.wait_head == PieceId::NONE
                     || !conflicts_with_waiting(pieces, entry.wait_head, kind, mask))
                 || planted::on(Bug::EdgesWithoutLock) && piece.has_edges());
         if free {
-            return self.take_blocks(pieces, i, p);
+            return self.take_blocks(pieces, bucket, piece_id);
         }
-        (pieces[p].stage, pieces[p].next) = (Stage::Waiting, PieceId::NONE);
+        (pieces[piece_id].stage, pieces[piece_id].next) = (Stage::Waiting, PieceId::NONE);
         match entry.wait_head {
-            PieceId::NONE => self.table.entries[i].wait_head = p,
-            _ => pieces[entry.wait_tail].next = p,
+            PieceId::NONE => self.table.entries[bucket].wait_head = piece_id,
+            _ => pieces[entry.wait_tail].next = piece_id,
         }
-        self.table.entries[i].wait_tail = p;
+        self.table.entries[bucket].wait_tail = piece_id;
     }
 
     #[inline]
-    fn take_blocks(&mut self, pieces: &mut Pieces, i: usize, p: PieceId) {
-        let entry = &mut self.table.entries[i];
-        let piece = &mut pieces[p];
+    fn take_blocks(&mut self, pieces: &mut Pieces, bucket: usize, piece_id: PieceId) {
+        let entry = &mut self.table.entries[bucket];
+        let piece = &mut pieces[piece_id];
         piece.next = entry.active;
-        entry.active = p;
+        entry.active = piece_id;
         if piece.kind == PieceKind::Read {
             entry.reads |= blocks(piece);
         } else {
             entry.writes |= blocks(piece);
         }
         piece.stage = Stage::Ready;
-        self.runnable.push_back(p);
+        self.runnable.push_back(piece_id);
     }
 
     /// Unlocks the piece's blocks and wakes waiting pieces.
     #[inline(always)]
-    pub(crate) fn leave(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
-        let (i, _) = self.drop_blocks(pieces, p);
-        self.wake_entry(pieces, i, held);
+    pub(crate) fn leave(&mut self, pieces: &mut Pieces, piece_id: PieceId, held: bool) {
+        let (bucket, _) = self.drop_blocks(pieces, piece_id);
+        self.wake_entry(pieces, bucket, held);
     }
 
     /// Removes the piece from the lock holders of its extent and recomputes the masks of held blocks. Returns the index
     /// of the entry, and whether the piece was a holder.
     #[inline(always)]
-    fn drop_blocks(&mut self, pieces: &mut Pieces, p: PieceId) -> (usize, bool) {
-        let i = self
+    fn drop_blocks(&mut self, pieces: &mut Pieces, piece_id: PieceId) -> (usize, bool) {
+        let bucket = self
             .table
-            .find(pieces[p].chunk, pieces[p].extent)
+            .find(pieces[piece_id].chunk, pieces[piece_id].extent)
             .expect("a piece that holds blocks has an entry");
-        let entry = &mut self.table.entries[i];
+        let entry = &mut self.table.entries[bucket];
         (entry.writes, entry.reads) = (0, 0);
         let (mut at, mut before, mut held) = (entry.active, PieceId::NONE, false);
         while at != PieceId::NONE {
             let next = pieces[at].next;
-            held |= at == p;
-            if at != p {
+            held |= at == piece_id;
+            if at != piece_id {
                 if pieces[at].kind == PieceKind::Read {
                     entry.reads |= blocks(&pieces[at]);
                 } else {
@@ -262,32 +262,32 @@ impl Conflicts {
             }
             at = next;
         }
-        (i, held)
+        (bucket, held)
     }
 
     /// Makes the waiting pieces of an extent runnable if they no longer conflict.
     pub(crate) fn wake(&mut self, pieces: &mut Pieces, chunk: ChunkNo, extent: u16, held: bool) {
-        if let Some(i) = self.table.find(chunk, extent) {
-            self.wake_entry(pieces, i, held);
+        if let Some(bucket) = self.table.find(chunk, extent) {
+            self.wake_entry(pieces, bucket, held);
         }
     }
 
-    /// The same for the extent of entry `i`, which is removed if no piece is left in it.
+    /// The same for the extent of entry `bucket`, which is removed if no piece is left in it.
     #[inline(always)]
-    fn wake_entry(&mut self, pieces: &mut Pieces, i: usize, held: bool) {
-        let entry = &self.table.entries[i];
+    fn wake_entry(&mut self, pieces: &mut Pieces, bucket: usize, held: bool) {
+        let entry = &self.table.entries[bucket];
         if entry.wait_head != PieceId::NONE && !held {
-            self.wake_waiting(pieces, i);
+            self.wake_waiting(pieces, bucket);
         }
-        let entry = &self.table.entries[i];
+        let entry = &self.table.entries[bucket];
         if entry.active == PieceId::NONE && entry.wait_head == PieceId::NONE {
-            self.table.remove(i);
+            self.table.remove(bucket);
         }
     }
 
     #[inline(never)]
-    fn wake_waiting(&mut self, pieces: &mut Pieces, i: usize) {
-        let entry = &self.table.entries[i];
+    fn wake_waiting(&mut self, pieces: &mut Pieces, bucket: usize) {
+        let entry = &self.table.entries[bucket];
         let (mut writes, mut reads) = (entry.writes, entry.reads);
         let (mut at, mut before) = (entry.wait_head, PieceId::NONE);
         while at != PieceId::NONE {
@@ -302,15 +302,15 @@ impl Conflicts {
             if stays {
                 before = at;
             } else {
-                self.unlink_waiting(pieces, i, before, at);
-                self.take_blocks(pieces, i, at);
+                self.unlink_waiting(pieces, bucket, before, at);
+                self.take_blocks(pieces, bucket, at);
             }
             at = next;
         }
     }
 
-    fn unlink_waiting(&mut self, pieces: &mut Pieces, i: usize, before: PieceId, at: PieceId) {
-        let (entry, next) = (&mut self.table.entries[i], pieces[at].next);
+    fn unlink_waiting(&mut self, pieces: &mut Pieces, bucket: usize, before: PieceId, at: PieceId) {
+        let (entry, next) = (&mut self.table.entries[bucket], pieces[at].next);
         match before {
             PieceId::NONE => entry.wait_head = next,
             before => pieces[before].next = next,
@@ -321,39 +321,39 @@ impl Conflicts {
     }
 
     /// Removes a waiting piece from its queue and wakes the pieces that it blocked.
-    pub(crate) fn stop_waiting(&mut self, pieces: &mut Pieces, p: PieceId, held: bool) {
-        let i = self
+    pub(crate) fn stop_waiting(&mut self, pieces: &mut Pieces, piece_id: PieceId, held: bool) {
+        let bucket = self
             .table
-            .find(pieces[p].chunk, pieces[p].extent)
+            .find(pieces[piece_id].chunk, pieces[piece_id].extent)
             .expect("a piece that waits has an entry");
-        let (mut at, mut before) = (self.table.entries[i].wait_head, PieceId::NONE);
-        while at != p {
+        let (mut at, mut before) = (self.table.entries[bucket].wait_head, PieceId::NONE);
+        while at != piece_id {
             assert_ne!(at, PieceId::NONE, "a piece that waits is in its extent's list");
             before = at;
             at = pieces[at].next;
         }
-        self.unlink_waiting(pieces, i, before, p);
-        self.wake_entry(pieces, i, held);
+        self.unlink_waiting(pieces, bucket, before, piece_id);
+        self.wake_entry(pieces, bucket, held);
     }
 
     /// Unlocks the piece's blocks and puts it at the front of the wait queue.
-    pub(crate) fn step_back(&mut self, pieces: &mut Pieces, p: PieceId) {
-        let (i, held) = self.drop_blocks(pieces, p);
+    pub(crate) fn step_back(&mut self, pieces: &mut Pieces, piece_id: PieceId) {
+        let (bucket, held) = self.drop_blocks(pieces, piece_id);
         // Queueing a piece twice would create a cycle, and the next walk of the list would never end.
         assert!(held, "a piece that steps back holds blocks of its extent");
-        let entry = &mut self.table.entries[i];
-        (pieces[p].next, pieces[p].stage) = (entry.wait_head, Stage::Waiting);
+        let entry = &mut self.table.entries[bucket];
+        (pieces[piece_id].next, pieces[piece_id].stage) = (entry.wait_head, Stage::Waiting);
         if entry.wait_head == PieceId::NONE {
-            entry.wait_tail = p;
+            entry.wait_tail = piece_id;
         }
-        entry.wait_head = p;
+        entry.wait_head = piece_id;
     }
 
     /// Whether a piece writes the extent, or waits for it.
     #[inline]
     pub(crate) fn is_changing(&self, chunk: ChunkNo, extent: u16) -> bool {
-        self.table.find(chunk, extent).is_some_and(|i| {
-            let entry = &self.table.entries[i];
+        self.table.find(chunk, extent).is_some_and(|bucket| {
+            let entry = &self.table.entries[bucket];
             entry.writes != 0 || entry.wait_head != PieceId::NONE
         })
     }
@@ -361,12 +361,12 @@ impl Conflicts {
     /// Whether no piece holds a block of the region.
     pub(crate) fn is_region_free(&self, chunk: ChunkNo, region: u8) -> bool {
         let mut entries = extents(region).filter_map(|extent| self.table.find(chunk, extent));
-        entries.all(|i| self.table.entries[i].active == PieceId::NONE)
+        entries.all(|bucket| self.table.entries[bucket].active == PieceId::NONE)
     }
 
     /// Whether a piece waits in the region.
     pub(crate) fn is_region_wanted(&self, chunk: ChunkNo, region: u8) -> bool {
         let mut entries = extents(region).filter_map(|extent| self.table.find(chunk, extent));
-        entries.any(|i| self.table.entries[i].wait_head != PieceId::NONE)
+        entries.any(|bucket| self.table.entries[bucket].wait_head != PieceId::NONE)
     }
 }

@@ -211,13 +211,13 @@ pub(crate) struct Disks {
 impl Disks {
     /// The index of a disk. Adds the disk if it is new.
     pub(crate) fn place(&mut self, uuid: DiskUuid) -> u16 {
-        if let Some(d) = self.find(uuid) {
-            return d;
+        if let Some(disk_no) = self.find(uuid) {
+            return disk_no;
         }
-        let d = self.list.len() as u16;
-        self.places.insert(uuid, d);
+        let disk_no = self.list.len() as u16;
+        self.places.insert(uuid, disk_no);
         self.list.push(Disk::new(uuid));
-        d
+        disk_no
     }
 
     /// The index of a disk that holds a replica of the volume.
@@ -286,12 +286,12 @@ impl Found {
         self.marked.sort_unstable_by_key(|held| held.chunk.key.chunk);
     }
 
-    pub(crate) fn tell(&self, c: ChunkNo, slot: &mut Slot) {
+    pub(crate) fn tell(&self, chunk_no: ChunkNo, slot: &mut Slot) {
         // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given up.
-        slot.present = self.held.contains(c) && !slot.begins_lost;
+        slot.present = self.held.contains(chunk_no) && !slot.begins_lost;
         if let Ok(at) = self
             .marked
-            .binary_search_by_key(&c.0, |held| held.chunk.key.chunk)
+            .binary_search_by_key(&chunk_no.0, |held| held.chunk.key.chunk)
         {
             (slot.doubtful, slot.suspect) = (self.marked[at].doubtful, self.marked[at].suspect);
             slot.last_write = if slot.doubtful != 0 { self.seq } else { 0 };

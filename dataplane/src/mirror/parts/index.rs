@@ -84,8 +84,8 @@ impl std::fmt::Display for ChunkNo {
 impl<R> Index<ChunkNo> for Placement<R> {
     type Output = [R];
     #[inline]
-    fn index(&self, c: ChunkNo) -> &[R] {
-        &self[c.to_usize()]
+    fn index(&self, chunk_no: ChunkNo) -> &[R] {
+        &self[chunk_no.to_usize()]
     }
 }
 

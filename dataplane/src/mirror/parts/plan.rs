@@ -98,13 +98,13 @@ fn empty(image: &ExtentImage, is_upper: bool) -> bool {
     }
 }
 
-fn same(a: &ExtentImage, b: &ExtentImage, is_upper: bool) -> bool {
-    empty(a, is_upper) && empty(b, is_upper)
-        || a.version == b.version
-            && a.valid == b.valid
-            && a.zero == b.zero
-            && a.lost == b.lost
-            && (0..BLOCKS_PER_EXTENT).all(|i| a.valid >> i & 1 == 0 || a.sum(i) == b.sum(i))
+fn same(one: &ExtentImage, other: &ExtentImage, is_upper: bool) -> bool {
+    empty(one, is_upper) && empty(other, is_upper)
+        || one.version == other.version
+            && one.valid == other.valid
+            && one.zero == other.zero
+            && one.lost == other.lost
+            && (0..BLOCKS_PER_EXTENT).all(|i| one.valid >> i & 1 == 0 || one.sum(i) == other.sum(i))
 }
 
 /// Holes that may have held data before the replica lost records.
@@ -112,13 +112,13 @@ fn unknown(digest: &ExtentDigest) -> BlockMask {
     digest.bad & !digest.image.valid & !digest.image.lost
 }
 
-fn good(digest: &ExtentDigest, b: usize) -> bool {
-    digest.image.valid >> b & 1 != 0 && digest.bad >> b & 1 == 0
+fn good(digest: &ExtentDigest, block_no: usize) -> bool {
+    digest.image.valid >> block_no & 1 != 0 && digest.bad >> block_no & 1 == 0
 }
 
-fn found(digest: &ExtentDigest, b: usize) -> Option<Sum> {
-    (digest.bad >> b & 1 != 0 && digest.unreadable >> b & 1 == 0)
-        .then(|| (digest.image.sum(b).0, digest.found[b]))
+fn found(digest: &ExtentDigest, block_no: usize) -> Option<Sum> {
+    (digest.bad >> block_no & 1 != 0 && digest.unreadable >> block_no & 1 == 0)
+        .then(|| (digest.image.sum(block_no).0, digest.found[block_no]))
 }
 
 /// Whether the replicas have equal records and no bad block in any extent, so that no plan would change them.
@@ -130,15 +130,17 @@ pub(crate) fn agree<'a>(
         return false;
     };
     let is_whole = |extent: &ExtentDigest| extent.bad == 0 && !extent.is_missing();
-    let is_equal = |(a, b): (&ExtentDigest, &ExtentDigest)| is_whole(b) && same(&a.image, &b.image, is_upper);
+    let is_equal = |(a, block_no): (&ExtentDigest, &ExtentDigest)| {
+        is_whole(block_no) && same(&a.image, &block_no.image, is_upper)
+    };
     first.iter().all(is_whole) && replicas.all(|other| first.iter().zip(other).all(is_equal))
 }
 
 /// Plans an extent. Returns none if there is no in-sync replica.
 pub(crate) fn plan(views: &[View<'_>], terms: Terms) -> Option<Plan> {
     let first = plan_as(views, terms, false)?;
-    let unsure =
-        (0..BLOCKS_PER_EXTENT).any(|b| first.image.valid >> b & 1 != 0 && first.source[b] == Source::None);
+    let unsure = (0..BLOCKS_PER_EXTENT)
+        .any(|block_no| first.image.valid >> block_no & 1 != 0 && first.source[block_no] == Source::None);
     // A replica that is being rebuilt cannot count as equal to one whose block is unreadable.
     if unsure && (first.install.iter().any(Option::is_some) || views.iter().any(|view| !view.in_sync)) {
         return plan_as(views, terms, true);
@@ -181,16 +183,16 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         lost: if base.is_missing() { base.image.lost } else { 0 },
         ..Plan::default()
     };
-    for b in 0..BLOCKS_PER_EXTENT {
-        let bit: BlockMask = 1 << b;
+    for block_no in 0..BLOCKS_PER_EXTENT {
+        let bit: BlockMask = 1 << block_no;
         let unknown = unknown(base) & bit != 0;
         if base.image.valid & bit == 0 && !unknown {
             continue;
         }
-        let wanted = (!unknown).then_some(base.image.sum(b));
-        let choice = choose(views, order, b, wanted, terms).or_else(|| {
+        let wanted = (!unknown).then_some(base.image.sum(block_no));
+        let choice = choose(views, order, block_no, wanted, terms).or_else(|| {
             let crc = wanted.filter(|&(kind, _)| record_lost && kind == Crc::U)?;
-            let source = with_checksum((0..).zip(views.iter().map(|view| view.digest)), b, crc)?;
+            let source = with_checksum((0..).zip(views.iter().map(|view| view.digest)), block_no, crc)?;
             (plan.stale, plan.adopted, plan.changed) = (plan.stale | bit, plan.adopted | bit, true);
             Some(Choice::Data(source, crc))
         });
@@ -201,7 +203,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 plan.image.valid &= !bit;
                 plan.image.zero = plan.image.zero & !bit | if is_zero || !terms.is_upper { bit } else { 0 };
                 plan.image.lost &= !bit;
-                plan.image.set_sum(b, Sum::default());
+                plan.image.set_sum(block_no, Sum::default());
                 plan.changed |= !terms.is_upper || plan.image != before;
                 // No replica has confirmed the hole, so the block may also have rotted.
                 let is_torn = |&i: &u8| views[usize::from(i)].digest.first & bit != 0;
@@ -213,7 +215,7 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 plan.image.valid &= !bit;
                 plan.image.zero &= !bit;
                 plan.image.lost |= bit;
-                plan.image.set_sum(b, Sum::default());
+                plan.image.set_sum(block_no, Sum::default());
                 plan.lost |= bit;
                 plan.changed = true;
                 continue;
@@ -223,15 +225,15 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 continue;
             }
         };
-        plan.source[b] = source;
+        plan.source[block_no] = source;
         if wanted != Some(crc) {
             plan.changed = true;
             plan.image.valid |= bit;
             plan.image.zero &= !bit;
-            plan.image.set_sum(b, crc);
+            plan.image.set_sum(block_no, crc);
             let recorded = order.iter().any(|&i| {
                 let image = &views[usize::from(i)].digest.image;
-                image.valid & bit != 0 && image.sum(b) == crc
+                image.valid & bit != 0 && image.sum(block_no) == crc
             });
             plan.adopted |= if recorded { 0 } else { bit };
         }
@@ -240,11 +242,13 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
         let there = &view.digest.image;
         let has_record = same(there, &base.image, terms.is_upper) || planted::on(Bug::KeepByChecksum);
         let mut write = 0;
-        for b in 0..BLOCKS_PER_EXTENT {
-            let has = plan.source[b] == Source::Good(i as u8)
-                || has_record && good(view.digest, b) && there.sum(b) == plan.image.sum(b);
-            if plan.image.valid >> b & 1 != 0 && plan.source[b] != Source::None && !has {
-                write |= 1 << b;
+        for block_no in 0..BLOCKS_PER_EXTENT {
+            let has = plan.source[block_no] == Source::Good(i as u8)
+                || has_record
+                    && good(view.digest, block_no)
+                    && there.sum(block_no) == plan.image.sum(block_no);
+            if plan.image.valid >> block_no & 1 != 0 && plan.source[block_no] != Source::None && !has {
+                write |= 1 << block_no;
             }
         }
         // An unknown hole alone needs no install, because settling the region resolves it. But a block that is known to
@@ -269,22 +273,29 @@ enum Choice {
     Hole { is_zero: bool },
 }
 
-/// The first of the replicas whose block `b` has this checksum: by its record, or else by what its device returned.
+/// The first of the replicas whose block `block_no` has this checksum: by its record, or else by what its device returned.
 fn with_checksum<'a>(
     mut replicas: impl Iterator<Item = (u8, &'a ExtentDigest)> + Clone,
-    b: usize,
+    block_no: usize,
     crc: Sum,
 ) -> Option<Source> {
-    let is_recorded = |(_, digest): &(u8, &ExtentDigest)| good(digest, b) && digest.image.sum(b) == crc;
+    let is_recorded =
+        |(_, digest): &(u8, &ExtentDigest)| good(digest, block_no) && digest.image.sum(block_no) == crc;
     let recorded = replicas.clone().find(is_recorded);
     recorded.map(|(i, _)| Source::Good(i)).or_else(|| {
-        let raw = replicas.find(|(_, digest)| found(digest, b) == Some(crc));
+        let raw = replicas.find(|(_, digest)| found(digest, block_no) == Some(crc));
         raw.map(|(i, _)| Source::Raw(i))
     })
 }
 
-/// Where block `b` comes from, and its checksum.
-fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<Sum>, terms: Terms) -> Option<Choice> {
+/// Where block `block_no` comes from, and its checksum.
+fn choose(
+    views: &[View<'_>],
+    order: &[u8],
+    block_no: usize,
+    wanted: Option<Sum>,
+    terms: Terms,
+) -> Option<Choice> {
     let in_sync = || order.iter().map(|&i| (i, views[usize::from(i)].digest));
     let others = || {
         views
@@ -301,17 +312,17 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<Sum>, terms
                 || !view.in_doubt && same(&digest.image, winner, terms.is_upper)
                 || planted::on(Bug::RepairFromStale)
         };
-        if let Some(source) = with_checksum(in_sync().chain(others().filter(is_current)), b, crc) {
+        if let Some(source) = with_checksum(in_sync().chain(others().filter(is_current)), block_no, crc) {
             return Some(Choice::Data(source, crc));
         }
     }
     // An intact older state is acceptable: if the write of the block had been acknowledged, this replica would have it.
     // The same holds for a rebuilding replica that was equal.
     for (i, digest) in in_sync().chain(others().filter(|&(i, _)| views[usize::from(i)].whole)) {
-        if good(digest, b) {
-            return Some(Choice::Data(Source::Good(i), digest.image.sum(b)));
+        if good(digest, block_no) {
+            return Some(Choice::Data(Source::Good(i), digest.image.sum(block_no)));
         }
-        let bit: BlockMask = 1 << b;
+        let bit: BlockMask = 1 << block_no;
         let image = &digest.image;
         if (image.valid | image.lost | digest.bad) & bit == 0 {
             return Some(Choice::Hole {
@@ -319,23 +330,23 @@ fn choose(views: &[View<'_>], order: &[u8], b: usize, wanted: Option<Sum>, terms
             });
         }
     }
-    for (_, record) in in_sync().filter(|(_, digest)| digest.image.valid >> b & 1 != 0) {
+    for (_, record) in in_sync().filter(|(_, digest)| digest.image.valid >> block_no & 1 != 0) {
         for (i, digest) in in_sync() {
-            if found(digest, b) == Some(record.image.sum(b)) {
-                return Some(Choice::Data(Source::Raw(i), record.image.sum(b)));
+            if found(digest, block_no) == Some(record.image.sum(block_no)) {
+                return Some(Choice::Data(Source::Raw(i), record.image.sum(block_no)));
             }
         }
     }
     if terms.adopt && wanted.is_some() {
         let is_lost = |&(kind, crc): &Sum| terms.given_up && crc == kind.of(&[0; BLOCK]);
-        let is_first = |digest: &ExtentDigest| digest.first >> b & 1 != 0;
+        let is_first = |digest: &ExtentDigest| digest.first >> block_no & 1 != 0;
         for (i, digest) in in_sync().filter(|(_, digest)| !is_first(digest)) {
-            if let Some(crc) = found(digest, b).filter(|sum| !is_lost(sum)) {
+            if let Some(crc) = found(digest, block_no).filter(|sum| !is_lost(sum)) {
                 return Some(Choice::Data(Source::Raw(i), crc));
             }
         }
         // The sectors that a torn first write did not reach have zeros, and their old content is in an older record.
-        if in_sync().any(|(_, digest)| is_first(digest) && found(digest, b).is_some()) {
+        if in_sync().any(|(_, digest)| is_first(digest) && found(digest, block_no).is_some()) {
             return Some(Choice::Hole { is_zero: false });
         }
     }

@@ -219,18 +219,18 @@ impl Requests {
     /// Adds a request and increments the reuse counter of its entry.
     #[inline(always)]
     pub(crate) fn add(&mut self, pending: Pending) -> RequestId {
-        let i = self.0.take();
-        assert!(i < 1 << PLACE_BITS, "requests are bounded by the pieces");
-        let turn = self.0[i].turn.wrapping_add(1) & TURN_MAX;
-        self.0[i] = Pending { turn, ..pending };
-        RequestId(u32::from(turn) << PLACE_BITS | i)
+        let at = self.0.take();
+        assert!(at < 1 << PLACE_BITS, "requests are bounded by the pieces");
+        let turn = self.0[at].turn.wrapping_add(1) & TURN_MAX;
+        self.0[at] = Pending { turn, ..pending };
+        RequestId(u32::from(turn) << PLACE_BITS | at)
     }
 
     /// The table index of the request, unless it has ended.
     #[inline]
     pub(crate) fn find(&self, id: RequestId) -> Option<u32> {
-        let i = place(id);
-        (self.0.is_used(i) && u32::from(self.0[i].turn) == id.0 >> PLACE_BITS).then_some(i)
+        let at = place(id);
+        (self.0.is_used(at) && u32::from(self.0[at].turn) == id.0 >> PLACE_BITS).then_some(at)
     }
 
     /// The request with this id, which must still be pending.
@@ -241,14 +241,14 @@ impl Requests {
 
     /// The request at a table index, if any.
     #[inline]
-    pub(crate) fn get(&self, i: u32) -> Option<&Pending> {
-        self.0.is_used(i).then(|| &self.0[i])
+    pub(crate) fn get(&self, at: u32) -> Option<&Pending> {
+        self.0.is_used(at).then(|| &self.0[at])
     }
 
     #[inline]
-    pub(crate) fn end(&mut self, i: u32) -> Pending {
-        self.0.give(i);
-        self.0[i]
+    pub(crate) fn end(&mut self, at: u32) -> Pending {
+        self.0.give(at);
+        self.0[at]
     }
 
     /// The exclusive upper bound of table indexes.
@@ -261,16 +261,16 @@ impl Requests {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Pending> {
-        (0..self.0.len()).filter_map(|i| self.get(i))
+        (0..self.0.len()).filter_map(|at| self.get(at))
     }
 
     /// Detaches the outstanding edge reads from a piece that releases its pair of edge blocks.
     pub(crate) fn make_late(&mut self, piece: PieceId, pair: u16) {
-        for i in 0..self.0.len() {
-            if self.0.is_used(i)
-                && matches!(self.0[i].purpose, Purpose::Edge { piece: of, .. } | Purpose::Base { piece: of, .. } if of == piece)
+        for at in 0..self.0.len() {
+            if self.0.is_used(at)
+                && matches!(self.0[at].purpose, Purpose::Edge { piece: of, .. } | Purpose::Base { piece: of, .. } if of == piece)
             {
-                self.0[i].purpose = Purpose::LateEdge { pair };
+                self.0[at].purpose = Purpose::LateEdge { pair };
             }
         }
     }

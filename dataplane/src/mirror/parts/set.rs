@@ -15,9 +15,9 @@ pub(crate) struct ChunkSet<N = ChunkNo> {
 }
 
 impl<N: Number> ChunkSet<N> {
-    /// Returns true if `c` was not in the set.
-    pub(crate) fn insert(&mut self, c: N) -> bool {
-        let (word, bit) = (c.to_usize() / 64, 1 << (c.to_u32() % 64));
+    /// Returns true if `number` was not in the set.
+    pub(crate) fn insert(&mut self, number: N) -> bool {
+        let (word, bit) = (number.to_usize() / 64, 1 << (number.to_u32() % 64));
         if word >= self.bits.len() {
             self.bits.resize(word + 1, 0);
             self.any.resize(word / 64 + 1, 0);
@@ -29,10 +29,10 @@ impl<N: Number> ChunkSet<N> {
         new
     }
 
-    /// Returns true if `c` was in the set.
-    pub(crate) fn remove(&mut self, c: N) -> bool {
-        let (word, bit) = (c.to_usize() / 64, 1 << (c.to_u32() % 64));
-        if !self.contains(c) {
+    /// Returns true if `number` was in the set.
+    pub(crate) fn remove(&mut self, number: N) -> bool {
+        let (word, bit) = (number.to_usize() / 64, 1 << (number.to_u32() % 64));
+        if !self.contains(number) {
             return false;
         }
         self.bits[word] &= !bit;
@@ -43,10 +43,10 @@ impl<N: Number> ChunkSet<N> {
         true
     }
 
-    pub(crate) fn contains(&self, c: N) -> bool {
+    pub(crate) fn contains(&self, number: N) -> bool {
         self.bits
-            .get(c.to_usize() / 64)
-            .is_some_and(|word| word >> (c.to_u32() % 64) & 1 != 0)
+            .get(number.to_usize() / 64)
+            .is_some_and(|word| word >> (number.to_u32() % 64) & 1 != 0)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -88,9 +88,9 @@ impl<N: Number> ChunkSet<N> {
 
     /// Removes and returns the lowest member.
     pub(crate) fn pop(&mut self) -> Option<N> {
-        let c = self.first()?;
-        self.remove(c);
-        Some(c)
+        let number = self.first()?;
+        self.remove(number);
+        Some(number)
     }
 
     /// The numbers that are not in the other set.
@@ -106,7 +106,9 @@ impl<N: Number> ChunkSet<N> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = N> + '_ {
-        std::iter::successors(self.first(), |&c| self.next(N::from_u32(c.to_u32() + 1)))
+        std::iter::successors(self.first(), |&number| {
+            self.next(N::from_u32(number.to_u32() + 1))
+        })
     }
 }
 
@@ -124,24 +126,24 @@ impl<N: Number> Turns<N> {
     }
 
     /// Moves the cursor.
-    pub(crate) fn go_to(&mut self, c: N) {
-        self.next = c;
+    pub(crate) fn go_to(&mut self, number: N) {
+        self.next = number;
     }
 
     pub(crate) fn place(&self) -> N {
         self.next
     }
 
-    pub(crate) fn insert(&mut self, c: N) {
-        self.chunks.insert(c);
+    pub(crate) fn insert(&mut self, number: N) {
+        self.chunks.insert(number);
     }
 
-    pub(crate) fn remove(&mut self, c: N) {
-        self.chunks.remove(c);
+    pub(crate) fn remove(&mut self, number: N) {
+        self.chunks.remove(number);
     }
 
-    pub(crate) fn contains(&self, c: N) -> bool {
-        self.chunks.contains(c)
+    pub(crate) fn contains(&self, number: N) -> bool {
+        self.chunks.contains(number)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -23,25 +23,25 @@ impl<I: Number, T: Default> Slab<I, T> {
     /// Allocates an entry and returns its index. A reused entry keeps its previous content.
     #[inline]
     pub(crate) fn take(&mut self) -> I {
-        let i = self.free.pop().unwrap_or_else(|| {
+        let id = self.free.pop().unwrap_or_else(|| {
             self.items.push(T::default());
             self.used.push(false);
             I::from_u32(self.items.len() as u32 - 1)
         });
-        self.used[i.to_usize()] = true;
-        i
+        self.used[id.to_usize()] = true;
+        id
     }
 
     #[inline]
-    pub(crate) fn give(&mut self, i: I) {
-        assert!(self.used[i.to_usize()], "slab entry freed twice");
-        self.used[i.to_usize()] = false;
-        self.free.push(i);
+    pub(crate) fn give(&mut self, id: I) {
+        assert!(self.used[id.to_usize()], "slab entry freed twice");
+        self.used[id.to_usize()] = false;
+        self.free.push(id);
     }
 
     #[inline]
-    pub(crate) fn is_used(&self, i: I) -> bool {
-        self.used.get(i.to_usize()).copied().unwrap_or(false)
+    pub(crate) fn is_used(&self, id: I) -> bool {
+        self.used.get(id.to_usize()).copied().unwrap_or(false)
     }
 
     pub(crate) fn live(&self) -> usize {
@@ -63,14 +63,14 @@ impl<I: Number, T: Default> Slab<I, T> {
 impl<I: Number, T> std::ops::Index<I> for Slab<I, T> {
     type Output = T;
     #[inline]
-    fn index(&self, i: I) -> &T {
-        &self.items[i.to_usize()]
+    fn index(&self, id: I) -> &T {
+        &self.items[id.to_usize()]
     }
 }
 
 impl<I: Number, T> std::ops::IndexMut<I> for Slab<I, T> {
     #[inline]
-    fn index_mut(&mut self, i: I) -> &mut T {
-        &mut self.items[i.to_usize()]
+    fn index_mut(&mut self, id: I) -> &mut T {
+        &mut self.items[id.to_usize()]
     }
 }

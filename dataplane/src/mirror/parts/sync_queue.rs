@@ -82,20 +82,20 @@ impl SyncQueue {
     }
 
     /// Leaves the chunk to the paced tasks.
-    pub(crate) fn defer(&mut self, c: ChunkNo, has_one_copy: bool) {
-        self.remove(c);
-        self.rebuilds[usize::from(!has_one_copy)].insert(c);
+    pub(crate) fn defer(&mut self, chunk_no: ChunkNo, has_one_copy: bool) {
+        self.remove(chunk_no);
+        self.rebuilds[usize::from(!has_one_copy)].insert(chunk_no);
     }
 
-    pub(crate) fn remove(&mut self, c: ChunkNo) {
-        self.chunks.remove(c);
+    pub(crate) fn remove(&mut self, chunk_no: ChunkNo) {
+        self.chunks.remove(chunk_no);
         for rebuilds in &mut self.rebuilds {
-            rebuilds.remove(c);
+            rebuilds.remove(chunk_no);
         }
     }
 
     #[cfg(debug_assertions)]
-    pub(crate) fn contains(&self, c: ChunkNo) -> bool {
-        self.chunks.contains(c) || self.rebuilds.iter().any(|rebuilds| rebuilds.contains(c))
+    pub(crate) fn contains(&self, chunk_no: ChunkNo) -> bool {
+        self.chunks.contains(chunk_no) || self.rebuilds.iter().any(|rebuilds| rebuilds.contains(chunk_no))
     }
 }

@@ -233,8 +233,8 @@ pub(crate) struct Comparison {
 
 impl Task {
     /// The index in its chunk of an extent of the region.
-    pub(crate) fn extent(&self, e: usize) -> u16 {
-        u16::from(self.region) * EXTENTS_PER_REGION as u16 + e as u16
+    pub(crate) fn extent(&self, extent_no: usize) -> u16 {
+        u16::from(self.region) * EXTENTS_PER_REGION as u16 + extent_no as u16
     }
 
     /// The index of the region in its volume.
@@ -243,9 +243,9 @@ impl Task {
     }
 
     /// A member's digest of an extent.
-    pub(crate) fn digest(&self, slot: u8, e: usize) -> &ExtentDigest {
+    pub(crate) fn digest(&self, slot: u8, extent_no: usize) -> &ExtentDigest {
         let digests = self.digests[usize::from(slot)].as_ref();
-        &digests.expect("every member has answered")[e]
+        &digests.expect("every member has answered")[extent_no]
     }
 
     /// The view that shows the records of the present epoch.

@@ -28,23 +28,23 @@ impl Default for WriteOrder {
 impl WriteOrder {
     /// Appends a write that has a version, unless it is already listed.
     #[inline]
-    pub(crate) fn add(&mut self, pieces: &mut Slab<PieceId, Piece>, p: PieceId) {
-        let piece = &mut pieces[p];
+    pub(crate) fn add(&mut self, pieces: &mut Slab<PieceId, Piece>, piece_id: PieceId) {
+        let piece = &mut pieces[piece_id];
         if piece.since != Version::ZERO {
             return;
         }
         (piece.since, piece.older, piece.newer) = (piece.version, self.newest, PieceId::NONE);
         match self.newest {
-            PieceId::NONE => self.oldest = p,
-            newest => pieces[newest].newer = p,
+            PieceId::NONE => self.oldest = piece_id,
+            newest => pieces[newest].newer = piece_id,
         }
-        self.newest = p;
+        self.newest = piece_id;
     }
 
     /// Removes a write if it is listed, and clears its version.
     #[inline]
-    pub(crate) fn remove(&mut self, pieces: &mut Slab<PieceId, Piece>, p: PieceId) {
-        let piece = &mut pieces[p];
+    pub(crate) fn remove(&mut self, pieces: &mut Slab<PieceId, Piece>, piece_id: PieceId) {
+        let piece = &mut pieces[piece_id];
         if piece.since == Version::ZERO {
             return;
         }

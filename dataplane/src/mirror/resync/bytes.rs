@@ -23,139 +23,146 @@ use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request, Span};
 
 /// The record of an extent, which all members have.
-fn record(task: &Task, e: usize) -> ExtentImage {
-    task.digest(task.in_sync.trailing_zeros() as u8, e).image
+fn record(task: &Task, extent_no: usize) -> ExtentImage {
+    task.digest(task.in_sync.trailing_zeros() as u8, extent_no).image
 }
 
 /// A block as a member has returned it, if it was read and is good.
-fn block(task: &Task, slot: u8, e: usize, b: usize) -> Option<&[u8; BLOCK]> {
-    let place = (task.bytes.reads.iter()).position(|&read| read == (e as u8, slot))?;
-    let bytes = task.memory.as_ref()?.bytes(place * BLOCKS_PER_EXTENT + b, 1);
-    (bytes.try_into().ok()).filter(|_| task.digest(slot, e).bad >> b & 1 == 0)
+fn block(task: &Task, slot: u8, extent_no: usize, block_no: usize) -> Option<&[u8; BLOCK]> {
+    let place = (task.bytes.reads.iter()).position(|&read| read == (extent_no as u8, slot))?;
+    let bytes = task
+        .memory
+        .as_ref()?
+        .bytes(place * BLOCKS_PER_EXTENT + block_no, 1);
+    (bytes.try_into().ok()).filter(|_| task.digest(slot, extent_no).bad >> block_no & 1 == 0)
 }
 
 /// Plans to send a block to these members.
-fn send(plan: &mut Plan, b: usize, source: Source, members: u8) {
-    plan.source[b] = source;
+fn send(plan: &mut Plan, block_no: usize, source: Source, members: u8) {
+    plan.source[block_no] = source;
     for slot in slots(members) {
-        *plan.install[usize::from(slot)].get_or_insert(0) |= 1 << b;
+        *plan.install[usize::from(slot)].get_or_insert(0) |= 1 << block_no;
     }
 }
 
 impl Mirror {
     /// Whether the in-sync replicas of an extent may differ under equal records, for a known reason.
-    fn is_doubtful(&self, task: &Task, e: usize) -> bool {
+    fn is_doubtful(&self, task: &Task, extent_no: usize) -> bool {
         let chunk = &self.chunks[task.chunk];
         let heard = |slot: u8| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].stable;
         // What one replica has heard holds for all. A disk forgets it when it is closed.
         let stable = || slots(task.in_sync).map(heard).max().unwrap_or_default();
         task.in_doubt & task.in_sync != 0
             || chunk.unsettled >> task.region & 1 != 0
-                && record(task, e).version > stable().max(self.flushes.stable())
+                && record(task, extent_no).version > stable().max(self.flushes.stable())
     }
 
     /// The members from which an extent has to be read.
-    fn to_read(&self, task: &Task, e: usize) -> u8 {
-        let members = task.members & !task.bytes.copied[e];
-        let is_in_doubt = || self.is_doubtful(task, e) || task.in_doubt & members != 0;
-        let is_needed = task.bytes.done >> e & 1 == 0
-            && record(task, e).valid != 0
+    fn to_read(&self, task: &Task, extent_no: usize) -> u8 {
+        let members = task.members & !task.bytes.copied[extent_no];
+        let is_in_doubt = || self.is_doubtful(task, extent_no) || task.in_doubt & members != 0;
+        let is_needed = task.bytes.done >> extent_no & 1 == 0
+            && record(task, extent_no).valid != 0
             && (members.count_ones() > 1 || !task.corrections.is_empty())
             && (task.is_thorough || is_in_doubt() && !planted::on(Bug::SettleByChecksum));
         if is_needed { members } else { 0 }
     }
 
     /// Continues a task whose members have equal records in the present epoch.
-    pub(super) fn compare_bytes(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn compare_bytes(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         task.plans.clear();
         let is_unsettled = self.chunks[task.chunk].unsettled >> task.region & 1 != 0;
         if task.is_thorough || task.in_doubt != 0 || is_unsettled {
-            let plans: [Plan; EXTENTS_PER_REGION] = std::array::from_fn(|e| Plan {
-                image: record(task, e),
+            let plans: [Plan; EXTENTS_PER_REGION] = std::array::from_fn(|extent_no| Plan {
+                image: record(task, extent_no),
                 ..Plan::default()
             });
             task.plans.extend(plans);
-            return self.read_extents(t, out);
+            return self.read_extents(task_id, out);
         }
-        self.finish_epoch(t, out);
+        self.finish_epoch(task_id, out);
     }
 
     /// Reads as many of the remaining extents as fit into the task's memory. If there are none, ends the comparison.
-    fn read_extents(&mut self, t: TaskId, out: &mut Vec<Effect>) {
+    fn read_extents(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
         let mut reads = Vec::new();
-        for e in 0..EXTENTS_PER_REGION {
-            let members = self.to_read(&self.tasks[t], e);
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let members = self.to_read(&self.tasks[task_id], extent_no);
             if reads.len() + members.count_ones() as usize <= EXTENTS_PER_REGION {
-                reads.extend(slots(members).map(|slot| (e as u8, slot)));
+                reads.extend(slots(members).map(|slot| (extent_no as u8, slot)));
             }
         }
         if reads.is_empty() {
-            return self.end_comparison(t, out);
+            return self.end_comparison(task_id, out);
         }
-        if !self.tasks[t].take_memory() {
-            return self.postpone(t);
+        if !self.tasks[task_id].take_memory() {
+            return self.postpone(task_id);
         }
-        self.tasks[t].stage = Stage::Comparing;
-        for (place, &(e, slot)) in reads.iter().enumerate() {
-            let task = &self.tasks[t];
+        self.tasks[task_id].stage = Stage::Comparing;
+        for (place, &(extent_no, slot)) in reads.iter().enumerate() {
+            let task = &self.tasks[task_id];
             let request = Request::Read {
                 span: Span {
                     chunk: self.chunk_ref(task.chunk, slot),
-                    extent: task.extent(e.into()),
+                    extent: task.extent(extent_no.into()),
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
                 },
                 raw: false,
                 view: task.view(),
-                data: self.page(t, place, 0),
+                data: self.page(task_id, place, 0),
             };
             let place = place as u8;
-            self.send_step(t, Step::Compare { slot, place }, slot, request, out);
+            self.send_step(task_id, Step::Compare { slot, place }, slot, request, out);
         }
-        self.tasks[t].bytes.reads = reads;
+        self.tasks[task_id].bytes.reads = reads;
     }
 
     /// Handles a read. `missing`: the blocks that it has not returned.
-    pub(super) fn read_to_compare(&mut self, t: TaskId, place: usize, missing: BlockMask) {
-        let task = &mut self.tasks[t];
-        let (e, slot) = task.bytes.reads[place];
-        let digest = task.digest(slot, e.into());
+    pub(super) fn read_to_compare(&mut self, task_id: TaskId, place: usize, missing: BlockMask) {
+        let task = &mut self.tasks[task_id];
+        let (extent_no, slot) = task.bytes.reads[place];
+        let digest = task.digest(slot, extent_no.into());
         let expected = digest.image.valid & !digest.bad;
         task.surprised |= missing & expected != 0;
-        self.spend(t, u64::from(expected.count_ones()) * BLOCK as u64);
+        self.spend(task_id, u64::from(expected.count_ones()) * BLOCK as u64);
     }
 
     /// Compares the extents that were read.
-    pub(super) fn judge_bytes(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn judge_bytes(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         if task.surprised {
             if task.passes >= PASSES_MAX {
-                return self.postpone(t);
+                return self.postpone(task_id);
             }
             // The new digests replace the plans. So the extents that have one are compared again.
-            for (e, plan) in task.plans.iter().enumerate() {
-                task.bytes.done &= !(u16::from(plan.install.iter().any(Option::is_some)) << e);
+            for (extent_no, plan) in task.plans.iter().enumerate() {
+                task.bytes.done &= !(u16::from(plan.install.iter().any(Option::is_some)) << extent_no);
             }
             task.bytes.corrected.clear();
             task.verify = true;
-            return self.begin_digests(t, out);
+            return self.begin_digests(task_id, out);
         }
-        let extents = task.bytes.reads.iter().fold(0u16, |all, (e, _)| all | 1 << e);
+        let extents = task
+            .bytes
+            .reads
+            .iter()
+            .fold(0u16, |all, (extent_no, _)| all | 1 << extent_no);
         task.bytes.done |= extents;
-        for e in (0..EXTENTS_PER_REGION).filter(|e| extents >> e & 1 != 0) {
-            let valid = self.tasks[t].plans[e].image.valid;
-            for b in (0..BLOCKS_PER_EXTENT).filter(|b| valid >> b & 1 != 0) {
-                self.judge_block(t, e, b);
+        for extent_no in (0..EXTENTS_PER_REGION).filter(|extent_no| extents >> extent_no & 1 != 0) {
+            let valid = self.tasks[task_id].plans[extent_no].image.valid;
+            for block_no in (0..BLOCKS_PER_EXTENT).filter(|block_no| valid >> block_no & 1 != 0) {
+                self.judge_block(task_id, extent_no, block_no);
             }
         }
-        self.read_extents(t, out);
+        self.read_extents(task_id, out);
     }
 
-    fn judge_block(&mut self, t: TaskId, e: usize, b: usize) {
-        let task = &self.tasks[t];
+    fn judge_block(&mut self, task_id: TaskId, extent_no: usize, block_no: usize) {
+        let task = &self.tasks[task_id];
         let chunk = &self.chunks[task.chunk];
-        let bytes = |slot: u8| block(task, slot, e, b);
+        let bytes = |slot: u8| block(task, slot, extent_no, block_no);
         let read = slots_where(task.members, |slot| bytes(slot).is_some());
         let rank = |&slot: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> slot & 1);
         let current = task.in_sync | chunk.equal(task.region);
@@ -164,14 +171,14 @@ impl Mirror {
         };
         let place = BlockPlace {
             chunk: task.chunk.0,
-            block: u32::from(task.extent(e)) * BLOCKS_PER_EXTENT as u32 + b as u32,
+            block: u32::from(task.extent(extent_no)) * BLOCKS_PER_EXTENT as u32 + block_no as u32,
             epoch: task.epoch,
         };
-        let excused = match self.is_doubtful(task, e) {
+        let excused = match self.is_doubtful(task, extent_no) {
             true => task.members,
             false => task.in_doubt & !(1 << best),
         };
-        let (kind, crc) = task.plans[e].image.sum(b);
+        let (kind, crc) = task.plans[extent_no].image.sum(block_no);
         let applies = |Correction { divergence, kept }: &Correction| {
             let is_known = |slot| (divergence.copies.iter()).any(|(_, copy)| bytes(slot) == Some(copy));
             divergence.place == place
@@ -179,9 +186,9 @@ impl Mirror {
                 && slots(read & !excused | 1 << best).all(is_known)
         };
         if let Some(n) = task.corrections.iter().rposition(applies) {
-            let task = &mut self.tasks[t];
-            task.bytes.corrected.push((e, b, n));
-            return send(&mut task.plans[e], b, Source::Given, task.members);
+            let task = &mut self.tasks[task_id];
+            task.bytes.corrected.push((extent_no, block_no, n));
+            return send(&mut task.plans[extent_no], block_no, Source::Given, task.members);
         }
         let differing = slots_where(read & !(1 << best), |slot| bytes(slot) != bytes(best));
         if differing == 0 {
@@ -198,51 +205,57 @@ impl Mirror {
         // What the task has copied may have come from the wrong side.
         let copied = match differing & excused & task.in_sync {
             0 => 0,
-            _ => task.bytes.copied[e],
+            _ => task.bytes.copied[extent_no],
         };
         let targets = differing & excused | copied;
-        send(&mut self.tasks[t].plans[e], b, Source::Good(best), targets);
+        send(
+            &mut self.tasks[task_id].plans[extent_no],
+            block_no,
+            Source::Good(best),
+            targets,
+        );
         if let Some(divergence) = divergence {
-            self.tasks[t].bytes.diverged |= 1 << e;
-            self.diverged(t, divergence);
+            self.tasks[task_id].bytes.diverged |= 1 << extent_no;
+            self.diverged(task_id, divergence);
         }
     }
 
     /// Sends the blocks that have differed, and the new versions.
-    fn end_comparison(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let copies = self.chunks[self.tasks[t].chunk].copies;
-        let is_absent = self.tasks[t].members.count_ones() < copies.into();
-        for e in 0..EXTENTS_PER_REGION {
-            let task = &self.tasks[t];
-            let Plan { image, install, .. } = task.plans[e];
+    fn end_comparison(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let copies = self.chunks[self.tasks[task_id].chunk].copies;
+        let is_absent = self.tasks[task_id].members.count_ones() < copies.into();
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[task_id];
+            let Plan { image, install, .. } = task.plans[extent_no];
             let differs = slots(task.in_sync).any(|slot| install[usize::from(slot)].is_some());
             let is_unproven = is_absent
                 && image.valid != 0
                 && image.version <= task.version_before
-                && self.is_doubtful(task, e)
+                && self.is_doubtful(task, extent_no)
                 && !planted::on(Bug::AbsentKeepsVersion);
             if differs || is_unproven {
-                let task = &mut self.tasks[t];
-                task.plans[e].changed = true;
+                let task = &mut self.tasks[task_id];
+                task.plans[extent_no].changed = true;
                 for slot in slots(task.members) {
-                    task.plans[e].install[usize::from(slot)].get_or_insert(0);
+                    task.plans[extent_no].install[usize::from(slot)].get_or_insert(0);
                 }
             }
         }
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         if (task.plans.iter()).all(|plan| plan.install.iter().all(Option::is_none)) {
-            return self.finish_epoch(t, out);
+            return self.finish_epoch(task_id, out);
         }
         if task.passes >= PASSES_MAX {
-            return self.postpone(t);
+            return self.postpone(task_id);
         }
-        for (e, b, n) in std::mem::take(&mut task.bytes.corrected) {
+        for (extent_no, block_no, n) in std::mem::take(&mut task.bytes.corrected) {
             let Correction { divergence, kept } = &task.corrections[n];
             let memory = task.memory.as_mut().expect("a task that has read has memory");
-            (memory.bytes_mut(e * BLOCKS_PER_EXTENT + b, 1)).copy_from_slice(&divergence.copies[*kept].1[..]);
+            (memory.bytes_mut(extent_no * BLOCKS_PER_EXTENT + block_no, 1))
+                .copy_from_slice(&divergence.copies[*kept].1[..]);
             task.corrected.insert(n);
         }
         task.repairing = [None; VIEWS_MAX];
-        self.carry_out_plans(t, out);
+        self.carry_out_plans(task_id, out);
     }
 }

@@ -13,22 +13,22 @@ use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
-    pub(super) fn plan_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let c = self.tasks[t].chunk;
-        if self.survey_beneath(t, out) {
+    pub(super) fn plan_region(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let chunk_no = self.tasks[task_id].chunk;
+        if self.survey_beneath(task_id, out) {
             return;
         }
-        self.defer_removed(t);
-        self.defer_leftovers(t);
-        let has_torn_copies = self.may_have_torn_copies(c);
-        let task = &mut self.tasks[t];
+        self.defer_removed(task_id);
+        self.defer_leftovers(task_id);
+        let has_torn_copies = self.may_have_torn_copies(chunk_no);
+        let task = &mut self.tasks[task_id];
         let (epoch, history) = (task.epoch, &self.config.history);
         let is_upper = epoch != Version::ZERO;
         let may_undo = !is_upper || planted::on(Bug::GivenUpUndoneEarly);
         if (task.given_up == 0 || !may_undo)
             && agree(task.digests.iter().flatten().map(|digest| &**digest), is_upper)
         {
-            return self.compare_bytes(t, out);
+            return self.compare_bytes(task_id, out);
         }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
@@ -50,13 +50,13 @@ impl Mirror {
             given_up: task.given_up != 0,
         };
         task.plans.clear();
-        for e in 0..EXTENTS_PER_REGION {
+        for extent_no in 0..EXTENTS_PER_REGION {
             let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
                 (i < n).then(|| {
                     let slot = usize::from(views_at[i]);
-                    let there = &self.chunks[c].slots[slot];
+                    let there = &self.chunks[chunk_no].slots[slot];
                     View {
-                        digest: &task.digests[slot].as_ref().expect("every member has answered")[e],
+                        digest: &task.digests[slot].as_ref().expect("every member has answered")[extent_no],
                         in_sync: task.in_sync >> slot & 1 != 0,
                         whole: there.active && there.clean >> task.region & 1 != 0,
                         suspect: task.suspect >> slot & 1 != 0,
@@ -83,33 +83,34 @@ impl Mirror {
             }
             task.plans.push(planned);
         }
-        if self.give_up_rotten(t) || self.may_be_readable(t, terms.adopt) {
-            return self.give_up(t);
+        if self.give_up_rotten(task_id) || self.may_be_readable(task_id, terms.adopt) {
+            return self.give_up(task_id);
         }
-        let task = &mut self.tasks[t];
-        let lost = std::array::from_fn(|e| task.plans[e].given_up());
+        let task = &mut self.tasks[task_id];
+        let lost = std::array::from_fn(|extent_no| task.plans[extent_no].given_up());
         let before = std::mem::replace(&mut task.lost, lost);
         if task.passes < PASSES_MAX && lost.iter().zip(before).any(|(now, before)| now & !before != 0) {
             // A read error may be transient. A block is lost only if a second read also fails.
             task.verify = true;
-            return self.begin_digests(t, out);
+            return self.begin_digests(task_id, out);
         }
-        if self.replace_on_branches(t, out) {
+        if self.replace_on_branches(task_id, out) {
             return;
         }
-        let task = &self.tasks[t];
+        let task = &self.tasks[task_id];
         // Without the mark a store forgets the zeros of epoch zero, and outdated stripes would show.
-        let hides_stripes =
-            may_undo && task.given_up & task.in_sync != 0 && self.stripes_beneath((c, task.region)).is_some();
+        let hides_stripes = may_undo
+            && task.given_up & task.in_sync != 0
+            && self.stripes_beneath((chunk_no, task.region)).is_some();
         let unknown = hides_stripes
             || task.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
         let untold = task.members & !task.given_up;
         if unknown && untold != 0 {
             // The mark has to exist before anything is copied. Without it, unknown blocks would read as
             // zeros.
-            return self.give_up_region(t, untold, false, out);
+            return self.give_up_region(task_id, untold, false, out);
         }
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         if task
             .plans
             .iter()
@@ -117,23 +118,23 @@ impl Mirror {
         {
             if task.given_up != 0 && !unknown && may_undo {
                 task.undo = true;
-                return self.flush_members(t, out);
+                return self.flush_members(task_id, out);
             }
             let mut extents = task.digests.iter().flatten().flat_map(|digest| digest.iter());
             task.is_flawed |= extents.any(|extent| extent.bad & extent.image.valid != 0);
-            return self.compare_bytes(t, out);
+            return self.compare_bytes(task_id, out);
         }
         if task.passes >= PASSES_MAX {
-            return self.postpone(t);
+            return self.postpone(task_id);
         }
-        self.carry_out_plans(t, out);
+        self.carry_out_plans(task_id, out);
     }
 
     /// Starts the changes that the task has planned.
-    pub(super) fn carry_out_plans(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn carry_out_plans(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         if !task.take_memory() {
-            return self.postpone(t);
+            return self.postpone(task_id);
         }
         task.stage = Stage::Copying;
         let differs = |plan: &Plan| {
@@ -143,26 +144,26 @@ impl Mirror {
         if task.plans.iter().any(differs) {
             // Block reads of the region and freeze the stable version until the replicas are equal. If this owner dies
             // now, only one replica may have the result, and only its dirty mark reveals that.
-            let (c, region) = (task.chunk, task.region);
-            self.unsettle(c, region);
+            let (chunk_no, region) = (task.chunk, task.region);
+            self.unsettle(chunk_no, region);
         }
-        self.tasks[t].next_extent = 0;
-        self.copy_extents(t, out);
+        self.tasks[task_id].next_extent = 0;
+        self.copy_extents(task_id, out);
     }
 
     /// Marks the region's unknown blocks as lost on `members`. With `undo`, removes the mark because none is unknown
     /// any more.
-    pub(super) fn give_up_region(&mut self, t: TaskId, members: u8, undo: bool, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn give_up_region(&mut self, task_id: TaskId, members: u8, undo: bool, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         task.stage = Stage::GivingUp;
-        let (c, region) = (task.chunk, task.region);
+        let (chunk_no, region) = (task.chunk, task.region);
         for slot in slots(members) {
             let request = Request::GiveUp {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 region,
                 undo,
             };
-            self.send_step(t, Step::GiveUp { slot }, slot, request, out);
+            self.send_step(task_id, Step::GiveUp { slot }, slot, request, out);
         }
     }
 }

@@ -25,33 +25,35 @@ impl Mirror {
     }
 
     /// Begins to copy the next planned extent, or all of them.
-    pub(super) fn copy_extents(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &self.tasks[t];
+    pub(super) fn copy_extents(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &self.tasks[task_id];
         let is_gentle = self.is_gentle()
             && task.work == Work::Rebuild
             && self.now < task.began + GENTLE_MS
             && !self.conflicts.is_region_wanted(task.chunk, task.region);
-        while self.tasks[t].next_extent < EXTENTS_PER_REGION && !(is_gentle && self.tasks[t].waiting()) {
-            self.tasks[t].next_extent += 1;
-            self.copy_extent(t, self.tasks[t].next_extent - 1, out);
+        while self.tasks[task_id].next_extent < EXTENTS_PER_REGION
+            && !(is_gentle && self.tasks[task_id].waiting())
+        {
+            self.tasks[task_id].next_extent += 1;
+            self.copy_extent(task_id, self.tasks[task_id].next_extent - 1, out);
         }
     }
 
-    fn copy_extent(&mut self, t: TaskId, e: usize, out: &mut Vec<Effect>) {
-        let plan = self.tasks[t].plans[e];
+    fn copy_extent(&mut self, task_id: TaskId, extent_no: usize, out: &mut Vec<Effect>) {
+        let plan = self.tasks[task_id].plans[extent_no];
         if plan.install.iter().all(Option::is_none) {
             return;
         }
         if plan.changed {
             let version = self.next_version(out);
-            self.tasks[t].plans[e].image.version = version;
+            self.tasks[task_id].plans[extent_no].image.version = version;
         }
         let wanted = plan
             .install
             .iter()
             .flatten()
             .fold(0, |all: BlockMask, blocks| all | blocks);
-        self.tasks[t].reads_left[e] = 0;
+        self.tasks[task_id].reads_left[extent_no] = 0;
         let mut sources = plan.source.iter().filter(|&&source| source != Source::None);
         if let Some(&source @ Source::Good(slot)) = sources.next()
             && sources.all(|&other| other == source)
@@ -59,22 +61,22 @@ impl Mirror {
             && wanted == plan.image.valid
         {
             return self.read_run(
-                t,
-                e,
+                task_id,
+                extent_no,
                 (0, BLOCKS_PER_EXTENT as u8),
-                (slot, self.tasks[t].view()),
+                (slot, self.tasks[task_id].view()),
                 false,
                 out,
             );
         }
-        let mut b = 0;
-        while b < BLOCKS_PER_EXTENT {
-            if wanted >> b & 1 == 0 || plan.source[b] == Source::Given {
-                b += 1;
+        let mut block_no = 0;
+        while block_no < BLOCKS_PER_EXTENT {
+            if wanted >> block_no & 1 == 0 || plan.source[block_no] == Source::Given {
+                block_no += 1;
                 continue;
             }
-            let source = plan.source[b];
-            let mut end = b + 1;
+            let source = plan.source[block_no];
+            let mut end = block_no + 1;
             while end < BLOCKS_PER_EXTENT && wanted >> end & 1 != 0 && plan.source[end] == source {
                 end += 1;
             }
@@ -84,129 +86,139 @@ impl Mirror {
                 Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
             };
             self.read_run(
-                t,
-                e,
-                (b as u8, (end - b) as u8),
-                (slot, self.tasks[t].view()),
+                task_id,
+                extent_no,
+                (block_no as u8, (end - block_no) as u8),
+                (slot, self.tasks[task_id].view()),
                 raw,
                 out,
             );
-            b = end;
+            block_no = end;
         }
-        if self.tasks[t].reads_left[e] == 0 {
-            self.install(t, e, out);
+        if self.tasks[task_id].reads_left[extent_no] == 0 {
+            self.install(task_id, extent_no, out);
         }
     }
 
     /// Reads a run of blocks into the task's memory.
     pub(in crate::mirror) fn read_run(
         &mut self,
-        t: TaskId,
-        e: usize,
+        task_id: TaskId,
+        extent_no: usize,
         (first, count): (u8, u8),
         (slot, view): (u8, View),
         raw: bool,
         out: &mut Vec<Effect>,
     ) {
-        let task = &self.tasks[t];
+        let task = &self.tasks[task_id];
         let request = Request::Read {
             span: Span {
                 chunk: self.chunk_ref(task.chunk, slot),
-                extent: task.extent(e),
+                extent: task.extent(extent_no),
                 first,
                 count,
             },
             raw,
             view,
-            data: self.page(t, e, first.into()),
+            data: self.page(task_id, extent_no, first.into()),
         };
-        self.tasks[t].reads_left[e] += 1;
+        self.tasks[task_id].reads_left[extent_no] += 1;
         let step = Step::Read {
             slot,
-            extent: e as u8,
+            extent: extent_no as u8,
             first,
             count,
         };
-        self.send_step(t, step, slot, request, out);
+        self.send_step(task_id, step, slot, request, out);
     }
 
-    pub(in crate::mirror) fn page(&self, t: TaskId, e: usize, b: usize) -> crate::memory::Payload {
-        let memory = self.tasks[t].memory.as_ref().expect("a task has memory");
-        memory.payload(e * BLOCKS_PER_EXTENT + b)
+    pub(in crate::mirror) fn page(
+        &self,
+        task_id: TaskId,
+        extent_no: usize,
+        block_no: usize,
+    ) -> crate::memory::Payload {
+        let memory = self.tasks[task_id].memory.as_ref().expect("a task has memory");
+        memory.payload(extent_no * BLOCKS_PER_EXTENT + block_no)
     }
 
     /// Handles the read of a run of blocks. If the data does not match the digest, the task requests new digests.
     pub(in crate::mirror) fn copied(
         &mut self,
-        t: TaskId,
-        e: usize,
+        task_id: TaskId,
+        extent_no: usize,
         (first, count): (u8, u8),
         (holes, bad, crcs): (BlockMask, BlockMask, crate::replica::Crcs),
         slot: u8,
         out: &mut Vec<Effect>,
     ) {
-        let task = &mut self.tasks[t];
-        task.reads_left[e] -= 1;
-        let plan = &task.plans[e];
-        for (b, crc) in crcs.iter().enumerate().skip(first.into()).take(count.into()) {
-            if plan.source[b] == Source::None {
+        let task = &mut self.tasks[task_id];
+        task.reads_left[extent_no] -= 1;
+        let plan = &task.plans[extent_no];
+        for (block_no, crc) in crcs.iter().enumerate().skip(first.into()).take(count.into()) {
+            if plan.source[block_no] == Source::None {
                 // A hole that was read with the rest. With zeros there, a store can write the extent at once.
                 let memory = task.memory.as_mut().expect("a task that has read has memory");
-                memory.bytes_mut(e * BLOCKS_PER_EXTENT + b, 1).fill(0);
+                memory
+                    .bytes_mut(extent_no * BLOCKS_PER_EXTENT + block_no, 1)
+                    .fill(0);
                 continue;
             }
-            let raw = plan.source[b] == Source::Raw(slot);
-            let wrong = holes >> b & 1 != 0 || bad >> b & 1 != 0 && !raw || *crc != plan.image.crcs[b];
+            let raw = plan.source[block_no] == Source::Raw(slot);
+            let wrong = holes >> block_no & 1 != 0
+                || bad >> block_no & 1 != 0 && !raw
+                || *crc != plan.image.crcs[block_no];
             task.surprised |= wrong;
         }
-        if task.reads_left[e] == 0 && !task.surprised {
-            self.install(t, e, out);
+        if task.reads_left[extent_no] == 0 && !task.surprised {
+            self.install(task_id, extent_no, out);
         }
     }
 
-    fn install(&mut self, t: TaskId, e: usize, out: &mut Vec<Effect>) {
-        let plan = self.tasks[t].plans[e];
-        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-        let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
+    fn install(&mut self, task_id: TaskId, extent_no: usize, out: &mut Vec<Effect>) {
+        let plan = self.tasks[task_id].plans[extent_no];
+        let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
+        let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16;
         self.counts.adopted += u64::from(plan.adopted.count_ones());
         self.counts.lost += u64::from(plan.lost.count_ones());
         if plan.lost != 0 {
-            self.report_record((t, e), (self.tasks[t].epoch, plan.lost), out);
+            self.report_record((task_id, extent_no), (self.tasks[task_id].epoch, plan.lost), out);
         }
         if plan.adopted | plan.lost != 0 {
             let block = (plan.adopted | plan.lost).trailing_zeros();
-            self.counts.last_damaged = Some((c.0, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
+            self.counts.last_damaged =
+                Some((chunk_no.0, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
         }
         for (slot, write) in plan.install.iter().enumerate() {
             let Some(write) = *write else { continue };
             let slot = slot as u8;
             let (in_sync, repairs) = (
-                self.tasks[t].in_sync >> slot & 1 != 0,
+                self.tasks[task_id].in_sync >> slot & 1 != 0,
                 plan.repairs >> slot & 1 != 0,
             );
             if write == plan.image.valid && !in_sync {
-                self.tasks[t].bytes.copied[e] |= 1 << slot;
+                self.tasks[task_id].bytes.copied[extent_no] |= 1 << slot;
             }
-            self.tasks[t].installed |= in_sync && !repairs;
-            self.tasks[t].last_repair |= in_sync && repairs;
+            self.tasks[task_id].installed |= in_sync && !repairs;
+            self.tasks[task_id].last_repair |= in_sync && repairs;
             let bytes = u64::from(write.count_ones()) * BLOCK as u64;
             self.counts.bytes_synced += bytes;
-            self.spend(t, bytes);
+            self.spend(task_id, bytes);
             self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
-            let task = &self.tasks[t];
+            let task = &self.tasks[task_id];
             let is_upper = task.epoch != Version::ZERO;
             let digest = task.digests[usize::from(slot)].as_ref().filter(|_| is_upper);
             let request = Request::Install {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 extent,
                 epoch: task.epoch,
-                ordered: is_upper && (in_sync || self.chunks[c].equal(region) >> slot & 1 != 0),
-                bad: digest.map_or(0, |digest| digest[e].bad),
+                ordered: is_upper && (in_sync || self.chunks[chunk_no].equal(region) >> slot & 1 != 0),
+                bad: digest.map_or(0, |digest| digest[extent_no].bad),
                 image: plan.image,
                 write,
-                data: self.page(t, e, 0),
+                data: self.page(task_id, extent_no, 0),
             };
-            self.send_step(t, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { slot }, slot, request, out);
         }
     }
 }

@@ -17,7 +17,7 @@ impl Mirror {
     #[cold]
     pub(in crate::mirror) fn report_damage(
         &mut self,
-        (c, extent): (ChunkNo, u16),
+        (chunk_no, extent): (ChunkNo, u16),
         snapshots: Option<(Version, Version)>,
         out: &mut Vec<Effect>,
     ) {
@@ -28,7 +28,7 @@ impl Mirror {
         if *count < REPORTS_MAX {
             *count += 1;
             let inside = u64::from(extent) * (BLOCKS_PER_EXTENT * BLOCK) as u64;
-            let offset = self.config.geometry.address(c.0, inside);
+            let offset = self.config.geometry.address(chunk_no.0, inside);
             out.push(Effect::Damaged(Damage { offset, snapshots }));
         }
     }
@@ -36,31 +36,31 @@ impl Mirror {
     /// Reports blocks in a record of a task's extent, if any view shows them. The task has finished all newer epochs.
     pub(in crate::mirror) fn report_record(
         &mut self,
-        (t, e): (TaskId, usize),
+        (task_id, extent_no): (TaskId, usize),
         (epoch, blocks): (Version, BlockMask),
         out: &mut Vec<Effect>,
     ) {
-        let (task, history) = (&self.tasks[t], &self.config.history);
+        let (task, history) = (&self.tasks[task_id], &self.config.history);
         let shows = |view: &Version| {
             let epochs = history.epochs(*view);
             let newer = (task.known.iter()).filter(|(other, _)| *other > epoch && epochs.shows(*other));
-            epochs.shows(epoch) && newer.fold(blocks, |left, (_, known)| left & !known[e]) != 0
+            epochs.shows(epoch) && newer.fold(blocks, |left, (_, known)| left & !known[extent_no]) != 0
         };
         let mut views = history.views().filter(shows);
         let Some(oldest) = views.next() else { return };
         let newest = views.last().unwrap_or(oldest);
-        let place = (task.chunk, task.extent(e));
+        let place = (task.chunk, task.extent(extent_no));
         self.report_damage(place, (newest != HEAD).then_some((oldest, newest)), out);
     }
 
     /// Looks for blocks that are bad on all replicas in the epoch that a task has made equal.
-    pub(super) fn find_damage(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn find_damage(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         let (mut bad, mut known) = ([BlockMask::MAX; EXTENTS_PER_REGION], [0; EXTENTS_PER_REGION]);
         for digest in task.digests.iter().flatten() {
-            for (e, extent) in digest.iter().enumerate() {
-                bad[e] &= extent.bad & extent.image.valid;
-                known[e] |= extent.image.known();
+            for (extent_no, extent) in digest.iter().enumerate() {
+                bad[extent_no] &= extent.bad & extent.image.valid;
+                known[extent_no] |= extent.image.known();
             }
         }
         let epoch = task.epoch;
@@ -69,8 +69,8 @@ impl Mirror {
         }
         // A replica that is away may have the block. If it is replaced, the block is recorded as lost, and reported then.
         if slots(task.in_sync).count() >= usize::from(self.chunks[task.chunk].copies) {
-            for (e, blocks) in bad.into_iter().enumerate().filter(|(_, blocks)| *blocks != 0) {
-                self.report_record((t, e), (epoch, blocks), out);
+            for (extent_no, blocks) in bad.into_iter().enumerate().filter(|(_, blocks)| *blocks != 0) {
+                self.report_record((task_id, extent_no), (epoch, blocks), out);
             }
         }
     }

@@ -72,75 +72,82 @@ impl Mirror {
     pub(super) fn pick_to_hash(&mut self) -> Option<(ChunkNo, u8, Work)> {
         // Replicas may differ in records that a sweep was about to remove.
         let next = self.hashing.as_ref()?.walk.next();
-        let (c, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
+        let (chunk_no, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
         self.hashing.as_mut()?.walk.advance();
-        Some((c, region, Work::Hash))
+        Some((chunk_no, region, Work::Hash))
     }
 
     /// Queues the region of a task that has failed, if that was to hash it.
-    pub(super) fn hash_again(&mut self, t: TaskId) {
-        let task = &self.tasks[t];
+    pub(super) fn hash_again(&mut self, task_id: TaskId) {
+        let task = &self.tasks[task_id];
         if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
             hashing.walk.repeat(task.region_in_volume());
         }
     }
 
     /// Continues a task that has all digests.
-    pub(super) fn begin_hashing(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn begin_hashing(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         (task.stage, task.unhashed) = (Stage::Hashing, task.members);
-        self.hash_next_member(t, out);
+        self.hash_next_member(task_id, out);
     }
 
     /// Reads the region from the next member that has data in it, or ends the task.
-    pub(super) fn hash_next_member(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-        for slot in slots(self.tasks[t].unhashed) {
-            self.tasks[t].unhashed &= !(1 << slot);
-            for e in 0..EXTENTS_PER_REGION {
-                let task = &mut self.tasks[t];
+    pub(super) fn hash_next_member(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
+        for slot in slots(self.tasks[task_id].unhashed) {
+            self.tasks[task_id].unhashed &= !(1 << slot);
+            for extent_no in 0..EXTENTS_PER_REGION {
+                let task = &mut self.tasks[task_id];
                 let digest = task.digests[usize::from(slot)].as_ref();
-                if digest.is_none_or(|digest| digest[e].image.valid == 0) {
+                if digest.is_none_or(|digest| digest[extent_no].image.valid == 0) {
                     continue;
                 }
                 if !task.take_memory() {
-                    return self.postpone(t);
+                    return self.postpone(task_id);
                 }
                 let span = Span {
-                    chunk: self.chunk_ref(c, slot),
-                    extent: u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16,
+                    chunk: self.chunk_ref(chunk_no, slot),
+                    extent: u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16,
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
                 };
-                let (data, extent) = (self.page(t, e, 0), e as u8);
+                let (data, extent) = (self.page(task_id, extent_no, 0), extent_no as u8);
                 let request = Request::Read {
                     span,
                     raw: false,
-                    view: self.tasks[t].view(),
+                    view: self.tasks[task_id].view(),
                     data,
                 };
-                self.send_step(t, Step::Hash { slot, extent }, slot, request, out);
+                self.send_step(task_id, Step::Hash { slot, extent }, slot, request, out);
             }
-            if self.tasks[t].waiting() {
+            if self.tasks[task_id].waiting() {
                 return;
             }
         }
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         let is_upper = task.epoch != Version::ZERO;
         task.differs |=
             task.surprised || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest), is_upper);
         if is_upper {
-            self.begin_epoch(t, out);
+            self.begin_epoch(task_id, out);
         } else {
-            self.end_hashing(t);
+            self.end_hashing(task_id);
         }
     }
 
     /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
-    pub(super) fn hash_extent(&mut self, t: TaskId, slot: u8, e: usize, empty: BlockMask, bad: BlockMask) {
-        let task = &mut self.tasks[t];
+    pub(super) fn hash_extent(
+        &mut self,
+        task_id: TaskId,
+        slot: u8,
+        extent_no: usize,
+        empty: BlockMask,
+        bad: BlockMask,
+    ) {
+        let task = &mut self.tasks[task_id];
         let memory = task.memory.as_mut().expect("a task that reads has memory");
-        let bytes = memory.bytes_mut(e * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
+        let bytes = memory.bytes_mut(extent_no * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
         for (b, block) in bytes.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
             if empty >> b & 1 != 0 {
                 block.fill(0);
@@ -148,7 +155,7 @@ impl Mirror {
         }
         let mut key = [0; 32];
         key[..4].copy_from_slice(&task.chunk.0.to_le_bytes());
-        (key[4], key[5]) = (task.region, e as u8);
+        (key[4], key[5]) = (task.region, extent_no as u8);
         key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
         xor(
             &mut task.hashes[usize::from(slot)],
@@ -156,15 +163,15 @@ impl Mirror {
         );
         task.surprised |= bad != 0;
         let bytes = u64::from((!empty).count_ones()) * BLOCK as u64;
-        self.spend(t, bytes);
+        self.spend(task_id, bytes);
         if let Some(hashing) = &mut self.hashing {
             hashing.pass.bytes += bytes;
         }
     }
 
-    fn end_hashing(&mut self, t: TaskId) {
-        let task = &mut self.tasks[t];
-        let (c, region) = (task.chunk, task.region);
+    fn end_hashing(&mut self, task_id: TaskId) {
+        let task = &mut self.tasks[task_id];
+        let (chunk_no, region) = (task.chunk, task.region);
         let first = task.hashes[task.members.trailing_zeros() as usize];
         let differs = task.differs || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first);
         task.stage = Stage::Idle;
@@ -173,13 +180,13 @@ impl Mirror {
             xor(&mut pass.hash, &first);
             if differs {
                 pass.regions_differing += 1;
-                pass.first_differing.get_or_insert((c.0, region));
+                pass.first_differing.get_or_insert((chunk_no.0, region));
             }
         }
         if differs {
-            self.check_bytes((c, region));
+            self.check_bytes((chunk_no, region));
         }
-        self.unlock(t);
+        self.unlock(task_id);
     }
 }
 

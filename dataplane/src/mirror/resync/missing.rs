@@ -16,8 +16,8 @@ use crate::replica::ExtentImage;
 
 impl Mirror {
     /// Notes which extents have a record of the task's epoch, which is equal on all members.
-    pub(super) fn note_survivors(&mut self, t: TaskId) {
-        let task = &mut self.tasks[t];
+    pub(super) fn note_survivors(&mut self, task_id: TaskId) {
+        let task = &mut self.tasks[task_id];
         for digest in task.digests.iter().flatten() {
             for (above, extent) in task.above.iter_mut().zip(digest.iter()) {
                 if extent.image.version != Version::ZERO {
@@ -28,33 +28,33 @@ impl Mirror {
     }
 
     /// Starts the replacements on other branches that the plans need first. Returns whether there are any.
-    pub(super) fn replace_on_branches(&mut self, t: TaskId, out: &mut Vec<Effect>) -> bool {
-        for e in 0..EXTENTS_PER_REGION {
-            let task = &self.tasks[t];
-            if !task.plans[e].is_missing {
+    pub(super) fn replace_on_branches(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[task_id];
+            if !task.plans[extent_no].is_missing {
                 continue;
             }
             let branches = self.config.history.branches.iter().rev();
             let mut starts = branches
                 .filter(|branch| branch.skips(task.epoch))
                 .map(|branch| branch.first());
-            let Some(epoch) = starts.find(|&start| start < task.above[e].unwrap_or(HEAD)) else {
+            let Some(epoch) = starts.find(|&start| start < task.above[extent_no].unwrap_or(HEAD)) else {
                 continue;
             };
-            let (c, region) = (task.chunk, task.region);
-            self.unsettle(c, region);
-            self.tasks[t].stage = Stage::Replacing;
+            let (chunk_no, region) = (task.chunk, task.region);
+            self.unsettle(chunk_no, region);
+            self.tasks[task_id].stage = Stage::Replacing;
             self.counts.lost += u64::from(BlockMask::BITS);
-            let block = u32::from(self.tasks[t].extent(e)) * BlockMask::BITS;
-            self.counts.last_damaged = Some((c.0, block));
-            self.report_record((t, e), (epoch, BlockMask::MAX), out);
+            let block = u32::from(self.tasks[task_id].extent(extent_no)) * BlockMask::BITS;
+            self.counts.last_damaged = Some((chunk_no.0, block));
+            self.report_record((task_id, extent_no), (epoch, BlockMask::MAX), out);
             let image = ExtentImage {
                 version: self.next_version(out),
                 lost: BlockMask::MAX,
                 ..ExtentImage::default()
             };
-            self.install_on_all(t, e, epoch, (image, 0, Payload::NONE), out);
+            self.install_on_all(task_id, extent_no, epoch, (image, 0, Payload::NONE), out);
         }
-        self.tasks[t].stage == Stage::Replacing
+        self.tasks[task_id].stage == Stage::Replacing
     }
 }

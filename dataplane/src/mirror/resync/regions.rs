@@ -17,69 +17,71 @@ use crate::mirror::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 impl Mirror {
     /// Wakes the pieces that wait in a region, or prioritizes its resync if it needs one first.
     #[cold]
-    pub(in crate::mirror) fn recheck_region(&mut self, c: ChunkNo, region: u8) {
-        if !self.chunks[c].ready || self.chunks[c].pieces == 0 {
+    pub(in crate::mirror) fn recheck_region(&mut self, chunk_no: ChunkNo, region: u8) {
+        if !self.chunks[chunk_no].ready || self.chunks[chunk_no].pieces == 0 {
             return;
         }
-        if self.chunks[c].hold() >> region & 1 == 0 {
-            self.wake_region(c, region);
-        } else if self.conflicts.is_region_wanted(c, region) {
-            self.want_region(c, region);
+        if self.chunks[chunk_no].hold() >> region & 1 == 0 {
+            self.wake_region(chunk_no, region);
+        } else if self.conflicts.is_region_wanted(chunk_no, region) {
+            self.want_region(chunk_no, region);
         }
     }
 
     /// Blocks I/O to a region until a resync, because its replicas may differ.
-    pub(in crate::mirror) fn unsettle(&mut self, c: ChunkNo, region: u8) {
-        self.load(c);
-        self.add_unsettled(c, 1 << region);
-        self.queue_work(c);
+    pub(in crate::mirror) fn unsettle(&mut self, chunk_no: ChunkNo, region: u8) {
+        self.load(chunk_no);
+        self.add_unsettled(chunk_no, 1 << region);
+        self.queue_work(chunk_no);
     }
 
     /// Marks the region to be copied again to the rebuilding replicas among `slots`.
-    pub(in crate::mirror) fn unclean(&mut self, c: ChunkNo, slots: u8, region: u8) {
-        for (i, slot) in self.chunks[c].slots.iter_mut().enumerate() {
+    pub(in crate::mirror) fn unclean(&mut self, chunk_no: ChunkNo, slots: u8, region: u8) {
+        for (i, slot) in self.chunks[chunk_no].slots.iter_mut().enumerate() {
             if slots >> i & 1 != 0 && slot.active {
                 slot.clean &= !(1 << region);
                 slot.flush_want = None;
             }
         }
-        self.touch(c);
+        self.touch(chunk_no);
     }
 
     /// Marks regions as unsettled. The stable version does not advance until they are resynced.
-    pub(in crate::mirror) fn add_unsettled(&mut self, c: ChunkNo, regions: u64) {
-        let chunk = &mut self.chunks[c];
+    pub(in crate::mirror) fn add_unsettled(&mut self, chunk_no: ChunkNo, regions: u64) {
+        let chunk = &mut self.chunks[chunk_no];
         self.unsettled += u64::from((regions & !chunk.unsettled).count_ones());
         chunk.unsettled |= regions;
         if regions != 0 {
             self.flushes.keep_stable();
-            self.touch(c);
+            self.touch(chunk_no);
         }
     }
 
     /// Puts a region first, since an operation waits for it.
     #[cold]
-    pub(in crate::mirror) fn want_region(&mut self, c: ChunkNo, region: u8) {
-        if self.chunks[c].unsettled >> region & 1 != 0 && !self.sync_queue.wanted.contains(&(c, region)) {
-            self.sync_queue.wanted.push_back((c, region));
+    pub(in crate::mirror) fn want_region(&mut self, chunk_no: ChunkNo, region: u8) {
+        if self.chunks[chunk_no].unsettled >> region & 1 != 0
+            && !self.sync_queue.wanted.contains(&(chunk_no, region))
+        {
+            self.sync_queue.wanted.push_back((chunk_no, region));
         }
     }
 
     /// Queues a chunk that has regions to resync.
-    pub(in crate::mirror) fn queue_work(&mut self, c: ChunkNo) {
-        self.sync_queue.chunks.insert(c);
+    pub(in crate::mirror) fn queue_work(&mut self, chunk_no: ChunkNo) {
+        self.sync_queue.chunks.insert(chunk_no);
     }
 
     /// Whether the chunk has a region whose resync can start now.
-    pub(in crate::mirror) fn has_work(&self, c: ChunkNo) -> bool {
-        let chunk = self.chunks.get(c);
-        chunk.is_some_and(|chunk| chunk.regions() & !chunk.busy() != 0) && self.may_sync(c)
+    pub(in crate::mirror) fn has_work(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = self.chunks.get(chunk_no);
+        chunk.is_some_and(|chunk| chunk.regions() & !chunk.busy() != 0) && self.may_sync(chunk_no)
     }
 
     /// Postpones the chunk's resyncs.
-    pub(in crate::mirror) fn pause(&mut self, c: ChunkNo) {
-        self.chunks[c].pause_until = self.now + PAUSE_MS;
-        self.touch(c);
+    pub(in crate::mirror) fn pause(&mut self, chunk_no: ChunkNo) {
+        self.chunks[chunk_no].pause_until = self.now + PAUSE_MS;
+        self.touch(chunk_no);
     }
 
     pub(in crate::mirror) fn sync_idle_work(&self) -> bool {
@@ -138,20 +140,20 @@ impl Mirror {
     }
 
     /// Counts bytes that a task moves against the allowance.
-    pub(in crate::mirror) fn spend(&mut self, t: TaskId, bytes: u64) {
-        if self.tasks[t].work.is_paced() {
+    pub(in crate::mirror) fn spend(&mut self, task_id: TaskId, bytes: u64) {
+        if self.tasks[task_id].work.is_paced() {
             self.sync_queue.spent += bytes;
         }
     }
 
     /// Whether the chunk has a region whose background comparison can start now.
-    pub(in crate::mirror) fn may_compare(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
-        chunk.compare & !chunk.busy() != 0 && self.may_sync(c)
+    pub(in crate::mirror) fn may_compare(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
+        chunk.compare & !chunk.busy() != 0 && self.may_sync(chunk_no)
     }
 
-    pub(in crate::mirror) fn may_sync(&self, c: ChunkNo) -> bool {
-        let chunk = &self.chunks[c];
+    pub(in crate::mirror) fn may_sync(&self, chunk_no: ChunkNo) -> bool {
+        let chunk = &self.chunks[chunk_no];
         // A replica whose promotion is undecided may already be in sync. It must take part, or it would later be
         // trusted without a comparison.
         let required = chunk.in_sync | chunk.pending;
@@ -161,43 +163,43 @@ impl Mirror {
     /// Picks the next region to resync, as (chunk, region, why).
     pub(in crate::mirror) fn pick(&mut self) -> Option<(ChunkNo, u8, Work)> {
         for _ in 0..self.sync_queue.wanted.len() {
-            let (c, region) = self
+            let (chunk_no, region) = self
                 .sync_queue
                 .wanted
                 .pop_front()
                 .expect("the queue is not empty");
-            let Some(chunk) = self.chunks.get(c) else {
+            let Some(chunk) = self.chunks.get(chunk_no) else {
                 continue;
             };
             let wanted = chunk.unsettled & !chunk.busy() & 1 << region != 0;
-            if wanted && self.may_sync(c) {
-                return Some((c, region, Work::Resync));
+            if wanted && self.may_sync(chunk_no) {
+                return Some((chunk_no, region, Work::Resync));
             } else if wanted {
                 // Keep the region queued, because a waiting piece requests it only once.
-                self.sync_queue.wanted.push_back((c, region));
+                self.sync_queue.wanted.push_back((chunk_no, region));
             }
         }
         if self.phase == Phase::Draining {
             return None;
         }
-        while let Some(c) = self.sync_queue.chunks.next() {
-            if !self.has_work(c) {
+        while let Some(chunk_no) = self.sync_queue.chunks.next() {
+            if !self.has_work(chunk_no) {
                 // The chunk is queued again when it changes.
-                self.sync_queue.chunks.remove(c);
+                self.sync_queue.chunks.remove(chunk_no);
                 continue;
             }
-            let chunk = &self.chunks[c];
+            let chunk = &self.chunks[chunk_no];
             let urgent =
                 [chunk.unsettled, chunk.check | chunk.thorough].map(|regions| regions & !chunk.busy());
             let Some(regions) = urgent.into_iter().find(|&regions| regions != 0) else {
-                if self.needs_map(c) {
-                    return Some((c, 0, Work::Map));
+                if self.needs_map(chunk_no) {
+                    return Some((chunk_no, 0, Work::Map));
                 }
-                self.sync_queue.defer(c, chunk.sole().is_some());
+                self.sync_queue.defer(chunk_no, chunk.sole().is_some());
                 continue;
             };
-            self.sync_queue.chunks.go_to(c.next());
-            return Some((c, self.take_turn(c, regions), Work::Resync));
+            self.sync_queue.chunks.go_to(chunk_no.next());
+            return Some((chunk_no, self.take_turn(chunk_no, regions), Work::Resync));
         }
         if let Some(picked) = self.pick_to_make_room().or_else(|| self.pick_due()) {
             return Some(picked);
@@ -223,29 +225,33 @@ impl Mirror {
             return Some(picked);
         }
         while self.compares.may_begin()
-            && let Some(c) = self.compares.chunks.next()
+            && let Some(chunk_no) = self.compares.chunks.next()
         {
-            self.load(c);
-            if !self.may_compare(c) {
-                self.compares.chunks.remove(c);
+            self.load(chunk_no);
+            if !self.may_compare(chunk_no) {
+                self.compares.chunks.remove(chunk_no);
                 continue;
             }
-            self.compares.chunks.go_to(c);
+            self.compares.chunks.go_to(chunk_no);
             self.compares.begin();
-            let chunk = &self.chunks[c];
-            return Some((c, self.take_turn(c, chunk.compare & !chunk.busy()), Work::Resync));
+            let chunk = &self.chunks[chunk_no];
+            return Some((
+                chunk_no,
+                self.take_turn(chunk_no, chunk.compare & !chunk.busy()),
+                Work::Resync,
+            ));
         }
         None
     }
 
     /// A region of the volume as chunk and region, if all its replicas are in sync and it needs no resync.
     pub(super) fn if_whole(&mut self, region: u64) -> Option<(ChunkNo, u8)> {
-        let (c, region) = split(region);
-        self.load(c);
-        let chunk = &self.chunks[c];
+        let (chunk_no, region) = split(region);
+        self.load(chunk_no);
+        let chunk = &self.chunks[chunk_no];
         let is_whole = chunk.in_sync.count_ones() == u32::from(chunk.copies);
         let is_free = (chunk.regions() | chunk.busy()) >> region & 1 == 0;
-        (is_whole && is_free && self.may_sync(c)).then_some((c, region))
+        (is_whole && is_free && self.may_sync(chunk_no)).then_some((chunk_no, region))
     }
 
     /// The number of regions of the volume.
@@ -255,8 +261,8 @@ impl Mirror {
 
     /// Picks one of `regions` round-robin. Regions are marked continually, so always picking the lowest would starve
     /// the highest.
-    pub(super) fn take_turn(&mut self, c: ChunkNo, regions: u64) -> u8 {
-        let chunk = &mut self.chunks[c];
+    pub(super) fn take_turn(&mut self, chunk_no: ChunkNo, regions: u64) -> u8 {
+        let chunk = &mut self.chunks[chunk_no];
         let turn = u32::from(chunk.turn);
         let ahead = regions.rotate_right(turn).trailing_zeros();
         let region = ((turn + ahead) % REGIONS_PER_CHUNK as u32) as u8;

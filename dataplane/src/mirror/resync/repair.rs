@@ -22,9 +22,9 @@ fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
     }
     let others = (0..).zip(plan.install).filter(|&(other, _)| other != slot);
     let sent = others.fold(0, |blocks, (_, install)| blocks | install.unwrap_or(0));
-    (0..).zip(plan.source).any(|(b, source)| {
+    (0..).zip(plan.source).any(|(block_no, source)| {
         let from_it = matches!(source, Source::Good(from) | Source::Raw(from) if from == slot);
-        from_it && sent >> b & 1 != 0
+        from_it && sent >> block_no & 1 != 0
     })
 }
 
@@ -41,9 +41,9 @@ impl Mirror {
     /// Whether the plan would give up a block for the sake of a rebuilding replica, while an old copy that may have it is away. If so,
     /// the region stays unfinished for [`Limits::old_copy_ms`](crate::mirror::Limits::old_copy_ms), and the others go on. The record of a
     /// lost block would overwrite the good one when its disk returns.
-    fn awaits_old_copy(&mut self, t: TaskId) -> bool {
-        let task = &mut self.tasks[t];
-        let (c, chunk) = (task.chunk, &mut self.chunks[task.chunk]);
+    fn awaits_old_copy(&mut self, task_id: TaskId) -> bool {
+        let task = &mut self.tasks[task_id];
+        let (chunk_no, chunk) = (task.chunk, &mut self.chunks[task.chunk]);
         let is_away =
             |(slot, i): (&Slot, u8)| slot.past.has_left_old || slot.past.is_old && task.members >> i & 1 == 0;
         if task.members & !(task.in_sync | chunk.pending) == 0
@@ -58,7 +58,7 @@ impl Mirror {
             looked: self.now,
             tried: 0,
         };
-        let seen = self.unreadable.entry((c, task.region)).or_insert(first);
+        let seen = self.unreadable.entry((chunk_no, task.region)).or_insert(first);
         if seen.tried >= UNREADABLE_MS {
             let rested = (self.now - seen.looked).min(self.limits.old_copy_ms / TRIES);
             (seen.tried, seen.looked) = (seen.tried + rested, seen.looked + rested);
@@ -67,49 +67,52 @@ impl Mirror {
         if task.failed {
             chunk.starved |= 1 << task.region;
             chunk.shortcut.flawed |= 1 << task.region;
-            self.agenda.put_off.insert(c);
+            self.agenda.put_off.insert(chunk_no);
         }
         task.failed
     }
 
     /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
-    pub(in crate::mirror) fn resting_regions(&self, c: ChunkNo) -> u64 {
-        let all = self.unreadable.range((c, 0)..=(c, u8::MAX));
+    pub(in crate::mirror) fn resting_regions(&self, chunk_no: ChunkNo) -> u64 {
+        let all = self.unreadable.range((chunk_no, 0)..=(chunk_no, u8::MAX));
         let resting = all.filter(|(_, seen)| {
             seen.tried >= UNREADABLE_MS && self.now < seen.looked + self.limits.old_copy_ms / TRIES
         });
         resting.fold(0, |regions, ((_, region), _)| regions | 1 << region)
-            & self.chunks[c].shortcut.flawed
-            & !self.chunks[c].unsettled
+            & self.chunks[chunk_no].shortcut.flawed
+            & !self.chunks[chunk_no].unsettled
     }
 
     /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
     /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
-    pub(super) fn may_be_readable(&mut self, t: TaskId, adopt: bool) -> bool {
-        if self.awaits_old_copy(t) {
+    pub(super) fn may_be_readable(&mut self, task_id: TaskId, adopt: bool) -> bool {
+        if self.awaits_old_copy(task_id) {
             return true;
         }
-        let task = &mut self.tasks[t];
-        let unreadable = |e: usize| {
+        let task = &mut self.tasks[task_id];
+        let unreadable = |extent_no: usize| {
             let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());
             digests.fold(0, |blocks, digest| {
                 // A block that the device did return has rotted, and will not get better.
-                let returned = (0..).zip(digest[e].found).filter(|&(_, crc)| crc != 0);
+                let returned = (0..).zip(digest[extent_no].found).filter(|&(_, crc)| crc != 0);
                 blocks
-                    | returned.fold(digest[e].unreadable & digest[e].image.valid, |left, (b, _)| {
-                        left & !(1 << b)
-                    })
+                    | returned.fold(
+                        digest[extent_no].unreadable & digest[extent_no].image.valid,
+                        |left, (block_no, _)| left & !(1 << block_no),
+                    )
             })
         };
         let given_up = |plan: &Plan| {
             let left = (0..)
                 .zip(plan.source)
                 .filter(|&(_, source)| adopt && source == Source::None);
-            left.fold(plan.given_up(), |blocks, (b, _)| {
-                blocks | plan.image.valid & 1 << b
+            left.fold(plan.given_up(), |blocks, (block_no, _)| {
+                blocks | plan.image.valid & 1 << block_no
             })
         };
-        if (0..EXTENTS_PER_REGION).all(|e| given_up(&task.plans[e]) & unreadable(e) == 0) {
+        if (0..EXTENTS_PER_REGION)
+            .all(|extent_no| given_up(&task.plans[extent_no]) & unreadable(extent_no) == 0)
+        {
             return false;
         }
         let first = Unreadable {
@@ -120,35 +123,35 @@ impl Mirror {
         let hope = !seen.is_over(self.now);
         if hope {
             task.failed = true;
-            let (c, region) = (task.chunk, task.region);
+            let (chunk_no, region) = (task.chunk, task.region);
             // The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
-            if self.chunks[c].regions() == 0 {
-                self.check_region((c, region));
+            if self.chunks[chunk_no].regions() == 0 {
+                self.check_region((chunk_no, region));
             }
-            self.pause(c);
+            self.pause(chunk_no);
         }
         hope
     }
 
     /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the task.
-    pub(super) fn give_up_rotten(&mut self, t: TaskId) -> bool {
+    pub(super) fn give_up_rotten(&mut self, task_id: TaskId) -> bool {
         let now = self.now;
-        let task = &mut self.tasks[t];
-        let (c, region, in_sync) = (task.chunk, task.region, task.in_sync);
+        let task = &mut self.tasks[task_id];
+        let (chunk_no, region, in_sync) = (task.chunk, task.region, task.in_sync);
         task.repairing = [None; VIEWS_MAX];
         // This is computed before the loop below changes plans: a skipped repair of one replica must not make
         // another one dispensable.
         let gives: [bool; VIEWS_MAX] =
             std::array::from_fn(|slot| task.plans.iter().any(|plan| gives(plan, slot as u8, in_sync)));
         for slot in slots(task.members) {
-            let first = task.plans.iter().enumerate().find_map(|(e, plan)| {
+            let first = task.plans.iter().enumerate().find_map(|(extent_no, plan)| {
                 let blocks = plan.install[usize::from(slot)].filter(|_| plan.repairs >> slot & 1 != 0)?;
-                let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + e as u16;
+                let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16;
                 Some((extent, blocks.trailing_zeros() as u8))
             });
             let Some((extent, block)) = first else { continue };
             task.repairing[usize::from(slot)] = Some((extent, block));
-            let last_repair = &self.chunks[c].slots[usize::from(slot)].last_repair;
+            let last_repair = &self.chunks[chunk_no].slots[usize::from(slot)].last_repair;
             let again = (last_repair.extent, last_repair.block) == (extent, block)
                 && last_repair.times >= REPAIRS_MAX
                 && now.saturating_sub(last_repair.at) < REPAIRED_MS;
@@ -156,7 +159,7 @@ impl Mirror {
                 continue;
             }
             if in_sync & !(1 << slot) != 0 && !gives[usize::from(slot)] {
-                self.lose_slots(c, 1 << slot, ReplicaFault::Rotten);
+                self.lose_slots(chunk_no, 1 << slot, ReplicaFault::Rotten);
                 return true;
             }
             // The replica is still needed. Its bad block stays, and is read from others.
@@ -171,13 +174,13 @@ impl Mirror {
     }
 
     /// Counts the repairs of a task that were written.
-    pub(super) fn count_repairs(&mut self, t: TaskId) {
-        let (c, now) = (self.tasks[t].chunk, self.now);
-        for slot in slots(self.tasks[t].members) {
-            let Some((extent, block)) = self.tasks[t].repairing[usize::from(slot)] else {
+    pub(super) fn count_repairs(&mut self, task_id: TaskId) {
+        let (chunk_no, now) = (self.tasks[task_id].chunk, self.now);
+        for slot in slots(self.tasks[task_id].members) {
+            let Some((extent, block)) = self.tasks[task_id].repairing[usize::from(slot)] else {
                 continue;
             };
-            let last_repair = &mut self.chunks[c].slots[usize::from(slot)].last_repair;
+            let last_repair = &mut self.chunks[chunk_no].slots[usize::from(slot)].last_repair;
             let (same, age) = (
                 (last_repair.extent, last_repair.block) == (extent, block),
                 now.saturating_sub(last_repair.at),

@@ -91,9 +91,9 @@ impl Mirror {
         }
         let next = self.scrub.advance(regions);
         self.scrub_region(next);
-        let (c, region) = split(next);
-        let is_free = self.chunks[c].busy() >> region & 1 == 0;
-        (is_free && self.may_sync(c)).then_some((c, region, Work::Resync))
+        let (chunk_no, region) = split(next);
+        let is_free = self.chunks[chunk_no].busy() >> region & 1 == 0;
+        (is_free && self.may_sync(chunk_no)).then_some((chunk_no, region, Work::Resync))
     }
 
     /// Chooses the region that is verified first.

@@ -93,38 +93,38 @@ impl Mirror {
             let start = ChunkNo((self.config.id.0.wrapping_mul(0x9e37_79b9) >> 8) % self.chunks.len() as u32);
             let (mut choice, mut from, mut end) = (self.begin_choice(), start, ChunkNo(u32::MAX));
             while choice.is_open() {
-                let c = match self.sync_queue.rebuilds[rank].next(from) {
-                    Some(c) if c < end => c,
+                let chunk_no = match self.sync_queue.rebuilds[rank].next(from) {
+                    Some(chunk_no) if chunk_no < end => chunk_no,
                     _ if end == start => break,
                     _ => {
                         (from, end) = (ChunkNo::FIRST, start);
                         continue;
                     }
                 };
-                from = c.next();
-                if !self.has_work(c) {
+                from = chunk_no.next();
+                if !self.has_work(chunk_no) {
                     // The chunk is queued again when it changes.
-                    self.sync_queue.rebuilds[rank].remove(c);
+                    self.sync_queue.rebuilds[rank].remove(chunk_no);
                     continue;
                 }
-                let chunk = &self.chunks[c];
+                let chunk = &self.chunks[chunk_no];
                 let tasks = slots(chunk.in_sync | chunk.active).map(|slot| {
                     self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
                         [usize::from(chunk.active >> slot & 1)]
                 });
                 let tasks = tasks.max();
                 let waits = chunk.shortcut.is_asked || chunk.shortcut.needs_map;
-                choice.offer(tasks.filter(|_| !waits).unwrap_or(WINDOW_MAX), c);
+                choice.offer(tasks.filter(|_| !waits).unwrap_or(WINDOW_MAX), chunk_no);
             }
-            if let Some(c) = choice.best() {
-                let chunk = &self.chunks[c];
+            if let Some(chunk_no) = choice.best() {
+                let chunk = &self.chunks[chunk_no];
                 return Some(match chunk.shortcut.to_summarise & chunk.unclean_regions() {
                     0 => (
-                        c,
-                        self.take_turn(c, chunk.regions() & !chunk.busy()),
+                        chunk_no,
+                        self.take_turn(chunk_no, chunk.regions() & !chunk.busy()),
                         Work::Rebuild,
                     ),
-                    regions => (c, regions.trailing_zeros() as u8, Work::Summary),
+                    regions => (chunk_no, regions.trailing_zeros() as u8, Work::Summary),
                 });
             }
         }

@@ -35,21 +35,25 @@ fn map_of(reply: &Option<Reply>) -> (u64, u64) {
 
 impl Mirror {
     /// Whether a rebuilding replica of the chunk has become active since its last map.
-    pub(super) fn needs_map(&self, c: ChunkNo) -> bool {
-        let shortcut = &self.chunks[c].shortcut;
+    pub(super) fn needs_map(&self, chunk_no: ChunkNo) -> bool {
+        let shortcut = &self.chunks[chunk_no].shortcut;
         shortcut.needs_map && !shortcut.is_asked
     }
 
     /// Asks the members of a new task for their maps or summaries.
-    pub(super) fn begin_summary(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let (c, first, work) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].work);
-        let chunk = &self.chunks[c];
+    pub(super) fn begin_summary(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let (chunk_no, first, work) = (
+            self.tasks[task_id].chunk,
+            self.tasks[task_id].region,
+            self.tasks[task_id].work,
+        );
+        let chunk = &self.chunks[chunk_no];
         let is_quiet = |&region: &u8| {
-            chunk.pieces == 0 || self.region_quiet(c, region) || planted::on(Bug::SummaryDuringWrite)
+            chunk.pieces == 0 || self.region_quiet(chunk_no, region) || planted::on(Bug::SummaryDuringWrite)
         };
         let quiet = (0..REGIONS_PER_CHUNK as u8).filter(is_quiet);
         let untouched = quiet.fold(0, |regions, region| regions | 1 << region) & !chunk.locked;
-        let (task, chunk) = (&mut self.tasks[t], &mut self.chunks[c]);
+        let (task, chunk) = (&mut self.tasks[task_id], &mut self.chunks[chunk_no]);
         (task.in_sync, task.members) = (chunk.in_sync, chunk.in_sync | chunk.active & !chunk.lost);
         task.summaries = vec![None; crate::mirror::parts::plan::VIEWS_MAX];
         (task.stage, task.to_summarise) = (Stage::Summing, std::mem::take(&mut chunk.shortcut.to_summarise));
@@ -59,27 +63,27 @@ impl Mirror {
             chunk.check |= std::mem::take(&mut chunk.shortcut.flawed);
         }
         for slot in slots(task.members) {
-            let chunk = self.chunk_ref(c, slot);
+            let chunk = self.chunk_ref(chunk_no, slot);
             let request = match work {
                 Work::Map => Request::Map(chunk),
                 _ => Request::Summary { chunk, first },
             };
-            self.send_step(t, Step::Summary { slot }, slot, request, out);
+            self.send_step(task_id, Step::Summary { slot }, slot, request, out);
         }
     }
 
     /// Judges the answers of all members.
-    pub(super) fn end_summary(&mut self, t: TaskId) {
-        let task = &mut self.tasks[t];
-        let (c, first, work, in_sync) = (task.chunk, task.region, task.work, task.in_sync);
+    pub(super) fn end_summary(&mut self, task_id: TaskId) {
+        let task = &mut self.tasks[task_id];
+        let (chunk_no, first, work, in_sync) = (task.chunk, task.region, task.work, task.in_sync);
         let (answers, wanted, members) = (
             std::mem::take(&mut task.summaries),
             task.to_summarise,
             task.members,
         );
         task.stage = Stage::Idle;
-        let is_valid = self.may_sync(c) && self.chunks[c].in_sync == in_sync;
-        let chunk = &mut self.chunks[c];
+        let is_valid = self.may_sync(chunk_no) && self.chunks[chunk_no].in_sync == in_sync;
+        let chunk = &mut self.chunks[chunk_no];
         let sources = || slots(in_sync).map(|slot| &answers[usize::from(slot)]);
         let needs_task = match planted::on(Bug::SummarySkipsCheck) {
             true => 0,
@@ -119,7 +123,7 @@ impl Mirror {
         {
             chunk.shortcut.stored = Some((records, extents));
         }
-        self.note_records(c, found);
-        self.unlock(t);
+        self.note_records(chunk_no, found);
+        self.unlock(task_id);
     }
 }

@@ -36,10 +36,10 @@ impl Mirror {
     pub(in crate::mirror) fn start_tasks(&mut self, out: &mut Vec<Effect>) {
         self.sync_queue.is_blocked = false;
         if std::mem::take(&mut self.sync_queue.tasks_due) {
-            for t in self.tasks.ids() {
-                let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-                if self.tasks[t].stage == Stage::Draining && self.region_quiet(c, region) {
-                    self.begin_digests(t, out);
+            for task_id in self.tasks.ids() {
+                let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
+                if self.tasks[task_id].stage == Stage::Draining && self.region_quiet(chunk_no, region) {
+                    self.begin_digests(task_id, out);
                 }
             }
         }
@@ -52,12 +52,15 @@ impl Mirror {
         }
         let busy = self.tasks.iter().filter(|task| task.works()).count();
         for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks) + self.due_tasks) {
-            let Some((c, region, work)) = self.pick() else {
+            let Some((chunk_no, region, work)) = self.pick() else {
                 return self.free_task_memory();
             };
-            let idle = self.tasks.ids().find(|&t| self.tasks[t].stage == Stage::Idle);
-            let t = idle.unwrap_or_else(|| self.tasks.push(Task::default()));
-            self.begin(t, c, region, work, out);
+            let idle = self
+                .tasks
+                .ids()
+                .find(|&task_id| self.tasks[task_id].stage == Stage::Idle);
+            let task_id = idle.unwrap_or_else(|| self.tasks.push(Task::default()));
+            self.begin(task_id, chunk_no, region, work, out);
         }
     }
 
@@ -72,8 +75,8 @@ impl Mirror {
         }
     }
 
-    fn begin(&mut self, t: TaskId, c: ChunkNo, region: u8, work: Work, out: &mut Vec<Effect>) {
-        let chunk = &self.chunks[c];
+    fn begin(&mut self, task_id: TaskId, chunk_no: ChunkNo, region: u8, work: Work, out: &mut Vec<Effect>) {
+        let chunk = &self.chunks[chunk_no];
         let verify = chunk.check >> region & 1 != 0
             || matches!(work, Work::Sweep(visit) if visit.verifies)
             // With more copies, the comparison reads all data anyway.
@@ -82,12 +85,12 @@ impl Mirror {
         let is_plain = self.epoch == Version::ZERO && self.config.history.is_plain();
         self.sync_queue.paced += u16::from(work.is_paced());
         self.count_begun(work);
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         *task = Task {
             memory: task.memory.take(),
             stage: Stage::Draining,
             work,
-            chunk: c,
+            chunk: chunk_no,
             region,
             epoch: if is_plain { Version::ZERO } else { HEAD },
             probing: !work.sums(),
@@ -98,46 +101,48 @@ impl Mirror {
             plans: std::mem::take(&mut task.plans),
             ..Task::default()
         };
-        self.spend(t, work.digest_bytes());
+        self.spend(task_id, work.digest_bytes());
         if work.sums() {
-            return self.begin_summary(t, out);
+            return self.begin_summary(task_id, out);
         }
-        self.begin_verifying(t);
-        self.chunks[c].shortcut.untouched &= !(u64::from(!planted::on(Bug::SummaryIgnoresTask)) << region);
-        let unlocked = planted::on(Bug::RebuildWithoutLock) && self.chunks[c].unsettled >> region & 1 == 0;
+        self.begin_verifying(task_id);
+        self.chunks[chunk_no].shortcut.untouched &=
+            !(u64::from(!planted::on(Bug::SummaryIgnoresTask)) << region);
+        let unlocked =
+            planted::on(Bug::RebuildWithoutLock) && self.chunks[chunk_no].unsettled >> region & 1 == 0;
         if !unlocked {
-            self.chunks[c].locked |= 1 << region;
+            self.chunks[chunk_no].locked |= 1 << region;
         }
-        if unlocked || self.region_quiet(c, region) {
-            self.begin_digests(t, out);
+        if unlocked || self.region_quiet(chunk_no, region) {
+            self.begin_digests(task_id, out);
         }
     }
 
-    pub(super) fn begin_digests(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let (c, region) = (self.tasks[t].chunk, self.tasks[t].region);
-        if !self.may_sync(c) {
-            self.tasks[t].failed = true;
-            return self.give_up(t);
+    pub(super) fn begin_digests(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
+        if !self.may_sync(chunk_no) {
+            self.tasks[task_id].failed = true;
+            return self.give_up(task_id);
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         let (in_sync, mut active) = (chunk.in_sync, chunk.active & !chunk.lost);
-        if chunk.unsettled >> region & 1 != 0 && self.unreadable.contains_key(&(c, region)) {
+        if chunk.unsettled >> region & 1 != 0 && self.unreadable.contains_key(&(chunk_no, region)) {
             // Operations that wait for the region need not wait until the block can be copied. Rebuilding
             // replicas are left out and copied to later, except those that may already be in sync.
             let later = active & !chunk.pending;
             active &= chunk.pending;
-            self.unclean(c, later, region);
+            self.unclean(chunk_no, later, region);
         }
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         let rotten = slots(active).any(|slot| chunk.slots[usize::from(slot)].rotten);
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         task.stage = Stage::Digesting;
         task.passes += 1;
         task.verify |= rotten;
         if !task.probing && (task.in_sync, task.members) != (in_sync, in_sync | active) && task.has_upper {
             // A new member lacks the epochs that are done.
             task.failed = true;
-            return self.give_up(t);
+            return self.give_up(task_id);
         }
         if (task.in_sync, task.members) != (in_sync, in_sync | active) {
             task.bytes = Default::default();
@@ -148,57 +153,57 @@ impl Mirror {
         let (members, verify, epoch) = (task.members, task.verify, task.epoch);
         for slot in slots(members) {
             let request = Request::Digest {
-                chunk: self.chunk_ref(c, slot),
+                chunk: self.chunk_ref(chunk_no, slot),
                 region,
                 verify,
                 epoch,
             };
-            self.send_step(t, Step::Digest { slot }, slot, request, out);
+            self.send_step(task_id, Step::Digest { slot }, slot, request, out);
         }
     }
 
     pub(in crate::mirror) fn send_step(
         &mut self,
-        t: TaskId,
+        task_id: TaskId,
         step: Step,
         slot: u8,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        self.tasks[t].out[usize::from(slot)] += 1;
-        let purpose = Purpose::Task { task: t, step };
-        self.send_slot(self.tasks[t].chunk, slot, purpose, request, out);
+        self.tasks[task_id].out[usize::from(slot)] += 1;
+        let purpose = Purpose::Task { task: task_id, step };
+        self.send_slot(self.tasks[task_id].chunk, slot, purpose, request, out);
     }
 
     #[cold]
     pub(in crate::mirror) fn task_reply(
         &mut self,
-        t: TaskId,
+        task_id: TaskId,
         step: Step,
         pending: Pending,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let c = self.tasks[t].chunk;
+        let chunk_no = self.tasks[task_id].chunk;
         let slot = step.slot();
-        self.tasks[t].out[usize::from(slot)] -= 1;
-        if self.tasks[t].stage == Stage::Ending {
-            if !self.tasks[t].waiting() {
-                self.tasks[t].stage = Stage::Idle;
+        self.tasks[task_id].out[usize::from(slot)] -= 1;
+        if self.tasks[task_id].stage == Stage::Ending {
+            if !self.tasks[task_id].waiting() {
+                self.tasks[task_id].stage = Stage::Idle;
             }
             return;
         }
         match (step, reply) {
             (Step::Read { .. } | Step::Compare { .. } | Step::Hash { .. }, Some(Reply::Read { .. }))
-                if self.tasks[t].failed => {}
+                if self.tasks[task_id].failed => {}
             (Step::Summary { slot }, Some(reply @ (Reply::Map { .. } | Reply::Summary(_)))) => {
-                self.tasks[t].summaries[usize::from(slot)] = Some(reply);
+                self.tasks[task_id].summaries[usize::from(slot)] = Some(reply);
             }
             (Step::Compare { place, .. }, Some(Reply::Read { holes, bad, .. })) => {
-                self.read_to_compare(t, place.into(), holes | bad);
+                self.read_to_compare(task_id, place.into(), holes | bad);
             }
             (Step::Hash { slot, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
-                self.hash_extent(t, slot, extent.into(), holes | bad, bad & !lost);
+                self.hash_extent(task_id, slot, extent.into(), holes | bad, bad & !lost);
             }
             (
                 Step::Digest { slot },
@@ -210,10 +215,13 @@ impl Mirror {
                     mut extents,
                 }),
             ) => {
-                if in_doubt && self.tasks[t].in_sync >> slot & 1 != 0 {
-                    self.exclude_rot((self.tasks[t].chunk, self.tasks[t].region), &mut extents);
+                if in_doubt && self.tasks[task_id].in_sync >> slot & 1 != 0 {
+                    self.exclude_rot(
+                        (self.tasks[task_id].chunk, self.tasks[task_id].region),
+                        &mut extents,
+                    );
                 }
-                let task = &mut self.tasks[t];
+                let task = &mut self.tasks[task_id];
                 task.in_doubt |= u8::from(in_doubt) << slot;
                 task.given_up |= u8::from(given_up) << slot;
                 task.suspect |= u8::from(suspect) << slot;
@@ -236,9 +244,9 @@ impl Mirror {
                     extent, first, count, ..
                 },
                 Some(Reply::Read { holes, bad, crcs, .. }),
-            ) if self.tasks[t].stage == Stage::Merging => {
+            ) if self.tasks[task_id].stage == Stage::Merging => {
                 self.read_for_merge(
-                    t,
+                    task_id,
                     extent.into(),
                     block_mask(first, count),
                     holes | bad,
@@ -253,7 +261,7 @@ impl Mirror {
                 Some(Reply::Read { holes, bad, crcs, .. }),
             ) => {
                 self.copied(
-                    t,
+                    task_id,
                     usize::from(extent),
                     (first, count),
                     (holes, bad, crcs),
@@ -268,7 +276,7 @@ impl Mirror {
                 if let Step::Flush { covers, .. } = step {
                     self.flushed_to(usize::from(pending.disk), covers);
                 } else {
-                    self.count_write(&pending, c, slot);
+                    self.count_write(&pending, chunk_no, slot);
                 }
             }
             // It needs a flush, but no guest loses anything without one.
@@ -276,145 +284,145 @@ impl Mirror {
                 self.disks[usize::from(pending.disk)].last_write = self.flushes.count_answer()
             }
             (_, Some(Reply::Refused(status))) => {
-                self.tasks[t].failed = true;
+                self.tasks[task_id].failed = true;
                 let status = match step {
                     Step::Flush { .. } => Status::DiskFailed,
                     _ => status,
                 };
-                if status == Status::NoSpace && self.chunks[c].in_sync == 1 << slot {
+                if status == Status::NoSpace && self.chunks[chunk_no].in_sync == 1 << slot {
                     // The last replica stays, and its other regions go on: they may be about to make room.
-                    self.chunks[c].starved |= 1 << self.tasks[t].region;
-                    self.agenda.put_off.insert(c);
+                    self.chunks[chunk_no].starved |= 1 << self.tasks[task_id].region;
+                    self.agenda.put_off.insert(chunk_no);
                 } else {
-                    self.slot_refused(c, slot, pending.incarnation, status, out);
+                    self.slot_refused(chunk_no, slot, pending.incarnation, status, out);
                 }
             }
-            (_, _) => self.tasks[t].failed = true,
+            (_, _) => self.tasks[task_id].failed = true,
         }
-        if self.tasks[t].failed {
-            return self.give_up(t);
+        if self.tasks[task_id].failed {
+            return self.give_up(task_id);
         }
-        if !self.tasks[t].waiting() {
-            self.next_stage(t, out);
+        if !self.tasks[task_id].waiting() {
+            self.next_stage(task_id, out);
         }
     }
 
-    fn next_stage(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    fn next_stage(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         if std::mem::take(&mut task.probing) && (task.epoch, task.next_epoch) != Default::default() {
             task.has_upper = task.next_epoch != Version::ZERO;
-            return self.begin_epoch(t, out);
+            return self.begin_epoch(task_id, out);
         }
         if !task.has_upper && task.next_epoch != Version::ZERO {
             // A new member has records that the others have swept.
             task.failed = true;
-            return self.give_up(t);
+            return self.give_up(task_id);
         }
-        match self.tasks[t].stage {
+        match self.tasks[task_id].stage {
             Stage::Idle | Stage::Draining | Stage::Ending => {}
-            Stage::Summing => self.end_summary(t),
-            Stage::Digesting if self.tasks[t].work == Work::Hash => self.begin_hashing(t, out),
-            Stage::Digesting => self.plan_region(t, out),
-            Stage::Comparing => self.judge_bytes(t, out),
-            Stage::Hashing => self.hash_next_member(t, out),
-            Stage::Merging => self.next_epoch(t, out),
-            Stage::GivingUp => self.begin_digests(t, out),
-            Stage::Clearing => self.finish_region(t, out),
-            Stage::Freeing => self.flush_region(t, out),
-            Stage::Replacing => self.give_up(t),
+            Stage::Summing => self.end_summary(task_id),
+            Stage::Digesting if self.tasks[task_id].work == Work::Hash => self.begin_hashing(task_id, out),
+            Stage::Digesting => self.plan_region(task_id, out),
+            Stage::Comparing => self.judge_bytes(task_id, out),
+            Stage::Hashing => self.hash_next_member(task_id, out),
+            Stage::Merging => self.next_epoch(task_id, out),
+            Stage::GivingUp => self.begin_digests(task_id, out),
+            Stage::Clearing => self.finish_region(task_id, out),
+            Stage::Freeing => self.flush_region(task_id, out),
+            Stage::Replacing => self.give_up(task_id),
             Stage::Copying => {
-                if !self.tasks[t].surprised {
-                    self.copy_extents(t, out);
+                if !self.tasks[task_id].surprised {
+                    self.copy_extents(task_id, out);
                 }
-                if self.tasks[t].waiting() {
+                if self.tasks[task_id].waiting() {
                     return;
                 }
-                if self.tasks[t].surprised {
+                if self.tasks[task_id].surprised {
                     // What a comparison of bytes has planned may not have been sent.
-                    self.tasks[t].bytes.done = 0;
-                    self.tasks[t].verify = true;
+                    self.tasks[task_id].bytes.done = 0;
+                    self.tasks[task_id].verify = true;
                 } else {
-                    self.count_repairs(t);
+                    self.count_repairs(task_id);
                 }
-                self.begin_digests(t, out);
+                self.begin_digests(task_id, out);
             }
-            Stage::Flushing if self.tasks[t].undo => {
-                self.tasks[t].undo = false;
-                self.give_up_region(t, self.tasks[t].given_up, true, out);
+            Stage::Flushing if self.tasks[task_id].undo => {
+                self.tasks[task_id].undo = false;
+                self.give_up_region(task_id, self.tasks[task_id].given_up, true, out);
             }
-            Stage::Flushing if !self.tasks[t].removals.is_empty() => {
-                self.remove_records(t, out);
+            Stage::Flushing if !self.tasks[task_id].removals.is_empty() => {
+                self.remove_records(task_id, out);
             }
             Stage::Flushing => {
-                let (c, region, in_doubt) = {
-                    let task = &mut self.tasks[t];
+                let (chunk_no, region, in_doubt) = {
+                    let task = &mut self.tasks[task_id];
                     task.stage = Stage::Settling;
                     (task.chunk, task.region, task.in_doubt)
                 };
                 if in_doubt == 0 {
-                    return self.equal(t, out);
+                    return self.equal(task_id, out);
                 }
                 for slot in slots(in_doubt) {
                     let request = Request::Settle {
-                        chunk: self.chunk_ref(c, slot),
+                        chunk: self.chunk_ref(chunk_no, slot),
                         region,
                     };
-                    self.send_step(t, Step::Settle { slot }, slot, request, out);
+                    self.send_step(task_id, Step::Settle { slot }, slot, request, out);
                 }
             }
-            Stage::Settling => self.equal(t, out),
+            Stage::Settling => self.equal(task_id, out),
         }
     }
 
     /// Continues a task whose present epoch is equal on all members.
-    pub(super) fn finish_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        self.find_damage(t, out);
-        if self.tasks[t].epoch != Version::ZERO {
-            self.note_survivors(t);
+    pub(super) fn finish_epoch(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        self.find_damage(task_id, out);
+        if self.tasks[task_id].epoch != Version::ZERO {
+            self.note_survivors(task_id);
         }
-        let task = &self.tasks[t];
+        let task = &self.tasks[task_id];
         if task.sweeps() || task.has_upper && task.in_doubt & task.in_sync != 0 && task.work != Work::Hash {
-            self.sweep_epoch(t, out);
+            self.sweep_epoch(task_id, out);
         } else {
-            self.next_epoch(t, out);
+            self.next_epoch(task_id, out);
         }
     }
 
-    pub(in crate::mirror) fn next_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        if self.tasks[t].epoch == Version::ZERO {
-            return self.finish_region(t, out);
+    pub(in crate::mirror) fn next_epoch(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        if self.tasks[task_id].epoch == Version::ZERO {
+            return self.finish_region(task_id, out);
         }
-        if planted::on(Bug::RebuildHeadOnly) && self.tasks[t].work == Work::Rebuild {
-            self.tasks[t].next_epoch = Version::ZERO;
+        if planted::on(Bug::RebuildHeadOnly) && self.tasks[task_id].work == Work::Rebuild {
+            self.tasks[task_id].next_epoch = Version::ZERO;
         }
-        self.spend(t, self.tasks[t].work.digest_bytes());
-        self.begin_epoch(t, out);
+        self.spend(task_id, self.tasks[task_id].work.digest_bytes());
+        self.begin_epoch(task_id, out);
     }
 
     /// Goes on to the epoch that the last digests have named.
-    pub(super) fn begin_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[t];
+    pub(super) fn begin_epoch(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &mut self.tasks[task_id];
         (task.epoch, task.passes) = (task.next_epoch, 0);
         (task.lost, task.bytes) = Default::default();
-        self.begin_digests(t, out);
+        self.begin_digests(task_id, out);
     }
 
     /// Completes a region whose epochs are all equal, after a flush if one is needed.
-    fn finish_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        if self.remove_leftovers(t, out) {
+    fn finish_region(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        if self.remove_leftovers(task_id, out) {
             return;
         }
-        self.tasks[t].stage = Stage::Freeing;
-        self.sweep_zeros(t, out);
-        if !self.tasks[t].waiting() {
-            self.flush_region(t, out);
+        self.tasks[task_id].stage = Stage::Freeing;
+        self.sweep_zeros(task_id, out);
+        if !self.tasks[task_id].waiting() {
+            self.flush_region(task_id, out);
         }
     }
 
-    fn flush_region(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &self.tasks[t];
+    fn flush_region(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &self.tasks[task_id];
         if !task.removals.is_empty() && planted::on(Bug::RemoveBeforeFlush) {
-            return self.remove_records(t, out);
+            return self.remove_records(task_id, out);
         }
         // A failed attempt may have copied a record with a stable version, which the coding would take for durable.
         let was_unequal = self.coding.is_on && self.chunks[task.chunk].unsettled >> task.region & 1 != 0;
@@ -424,42 +432,46 @@ impl Mirror {
             && !task.last_repair
             && task.removals.is_empty()
         {
-            return self.equal(t, out);
+            return self.equal(task_id, out);
         }
         if task.in_doubt & task.in_sync == 0 && task.passes == 1 && !task.has_records() {
             // Only new replicas have the region in doubt, and nothing was copied to them.
-            self.tasks[t].stage = Stage::Flushing;
-            return self.next_stage(t, out);
+            self.tasks[task_id].stage = Stage::Flushing;
+            return self.next_stage(task_id, out);
         }
-        self.flush_members(t, out);
+        self.flush_members(task_id, out);
     }
 
-    pub(super) fn flush_members(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        self.tasks[t].stage = Stage::Flushing;
+    pub(super) fn flush_members(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        self.tasks[task_id].stage = Stage::Flushing;
         let covers = self.flushes.seq();
-        for slot in slots(self.tasks[t].members) {
-            self.send_step(t, Step::Flush { slot, covers }, slot, Request::Flush, out);
+        for slot in slots(self.tasks[task_id].members) {
+            self.send_step(task_id, Step::Flush { slot, covers }, slot, Request::Flush, out);
         }
     }
 
-    fn equal(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let (c, region, members) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].members);
+    fn equal(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let (chunk_no, region, members) = (
+            self.tasks[task_id].chunk,
+            self.tasks[task_id].region,
+            self.tasks[task_id].members,
+        );
         let bit = 1u64 << region;
-        let verified = self.tasks[t].verify;
+        let verified = self.tasks[task_id].verify;
         self.counts.verified += u64::from(verified);
-        let given_up = self.tasks[t].given_up != 0;
-        let chunk = &mut self.chunks[c];
+        let given_up = self.tasks[task_id].given_up != 0;
+        let chunk = &mut self.chunks[chunk_no];
         chunk.given_up = chunk.given_up & !bit | u64::from(given_up) << region;
         self.unsettled -= u64::from(chunk.unsettled & bit != 0);
         chunk.unsettled &= !bit;
         chunk.intact |= bit;
-        self.interrupted.retain(|write| write.place != (c, region));
+        self.interrupted.retain(|write| write.place != (chunk_no, region));
         // A verification may have been asked for since the region was picked.
         chunk.check &= !(u64::from(verified) << region);
         chunk.shortcut.flawed &= !(u64::from(chunk.active != 0) << region);
         chunk.compare &= !bit;
         if chunk.active & !chunk.lost & !members == 0 {
-            self.unreadable.remove(&(c, region));
+            self.unreadable.remove(&(chunk_no, region));
         }
         for slot in slots(members & chunk.active) {
             chunk.slots[usize::from(slot)].clean |= bit;
@@ -469,57 +481,61 @@ impl Mirror {
                 chunk.slots[usize::from(slot)].suspect = false;
             }
         }
-        self.tasks[t].stage = Stage::Idle;
-        self.end_visit(t, true);
-        self.end_verifying(t, true);
-        let task = &self.tasks[t];
+        self.tasks[task_id].stage = Stage::Idle;
+        self.end_visit(task_id, true);
+        self.end_verifying(task_id, true);
+        let task = &self.tasks[task_id];
         if (verified || task.is_flawed) && task.has_upper && task.work == Work::Resync {
             // Only its owner knew of a cut that failed. So these resyncs make up for a sweep that was interrupted.
             match task.is_flawed {
-                true => self.sweep_region(c, region),
+                true => self.sweep_region(chunk_no, region),
                 // The scrub never ends, so a pass must not wait for its regions.
-                false => self.sweep_discards(c, region),
+                false => self.sweep_discards(chunk_no, region),
             }
         } else if task.has_zeros && matches!(task.work, Work::Resync | Work::Rebuild) {
             // An earlier owner may have left them.
-            self.sweep_later(c, region);
+            self.sweep_later(chunk_no, region);
         }
-        self.note_records(c, u64::from(self.tasks[t].has_records()) << region);
-        let work = self.tasks[t].work;
+        self.note_records(chunk_no, u64::from(self.tasks[task_id].has_records()) << region);
+        let work = self.tasks[task_id].work;
         match work {
-            Work::Code(errand) if self.begin_visit(t, errand, out) => {
-                self.tasks[t].digests = Default::default();
-                self.recount(c);
+            Work::Code(errand) if self.begin_visit(task_id, errand, out) => {
+                self.tasks[task_id].digests = Default::default();
+                self.recount(chunk_no);
             }
-            _ => self.unlock(t),
+            _ => self.unlock(task_id),
         }
     }
 
     /// Unlocks the region of a task that has stopped working.
-    pub(super) fn unlock(&mut self, t: TaskId) {
-        let (c, region, work) = (self.tasks[t].chunk, self.tasks[t].region, self.tasks[t].work);
+    pub(super) fn unlock(&mut self, task_id: TaskId) {
+        let (chunk_no, region, work) = (
+            self.tasks[task_id].chunk,
+            self.tasks[task_id].region,
+            self.tasks[task_id].work,
+        );
         self.sync_queue.end(work.is_paced());
         match work.sums() {
-            true => self.chunks[c].shortcut.is_asked = false,
-            false => self.chunks[c].locked &= !(1 << region),
+            true => self.chunks[chunk_no].shortcut.is_asked = false,
+            false => self.chunks[chunk_no].locked &= !(1 << region),
         }
-        self.tasks[t].digests = Default::default();
+        self.tasks[task_id].digests = Default::default();
         // Another task may begin, or idle ones drop their memory.
         self.sync_queue.tasks_due = true;
-        self.touch(c);
-        self.recheck_region(c, region);
+        self.touch(chunk_no);
+        self.recheck_region(chunk_no, region);
     }
 
     /// Ends a failed task once it has no outstanding request to a trusted in-sync or rebuilding replica.
-    pub(super) fn give_up(&mut self, t: TaskId) {
-        let task = &self.tasks[t];
-        let c = task.chunk;
-        let chunk = &self.chunks[c];
+    pub(super) fn give_up(&mut self, task_id: TaskId) {
+        let task = &self.tasks[task_id];
+        let chunk_no = task.chunk;
+        let chunk = &self.chunks[chunk_no];
         let counts = (chunk.in_sync | chunk.pending | chunk.active) & !chunk.lost;
         if slots(task.members & counts).any(|slot| task.out[usize::from(slot)] > 0) {
             return;
         }
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         task.stage = if task.waiting() {
             Stage::Ending
         } else {
@@ -528,34 +544,36 @@ impl Mirror {
         if task.has_merged {
             // Only some members may have the merge. A write would give their different records the same version.
             let region = task.region;
-            self.unsettle(c, region);
+            self.unsettle(chunk_no, region);
         }
-        if !self.tasks[t].work.sums() {
-            self.hash_again(t);
-            self.end_visit(t, false);
-            self.end_verifying(t, false);
+        if !self.tasks[task_id].work.sums() {
+            self.hash_again(task_id);
+            self.end_visit(task_id, false);
+            self.end_verifying(task_id, false);
         }
-        self.unlock(t);
+        self.unlock(task_id);
     }
 
     /// Fails a task, and lets its chunk wait before the next one.
-    pub(in crate::mirror) fn postpone(&mut self, t: TaskId) {
-        self.tasks[t].failed = true;
-        self.pause(self.tasks[t].chunk);
-        self.give_up(t);
+    pub(in crate::mirror) fn postpone(&mut self, task_id: TaskId) {
+        self.tasks[task_id].failed = true;
+        self.pause(self.tasks[task_id].chunk);
+        self.give_up(task_id);
     }
 
     /// Fails the chunk's tasks after a replica changed state. Their regions are resynced again.
-    pub(in crate::mirror) fn fail_tasks(&mut self, c: ChunkNo) {
-        self.tasks.iter_mut().for_each(|task| task.fail_on(|on| on == c));
-        self.coding.fail_visits(|on| on == c);
+    pub(in crate::mirror) fn fail_tasks(&mut self, chunk_no: ChunkNo) {
+        self.tasks
+            .iter_mut()
+            .for_each(|task| task.fail_on(|on| on == chunk_no));
+        self.coding.fail_visits(|on| on == chunk_no);
         self.agenda.changed = true;
     }
 
     pub(in crate::mirror) fn end_failed_tasks(&mut self) {
-        for t in self.tasks.ids() {
-            if self.tasks[t].failed && self.tasks[t].works() {
-                self.give_up(t);
+        for task_id in self.tasks.ids() {
+            if self.tasks[task_id].failed && self.tasks[task_id].works() {
+                self.give_up(task_id);
             }
         }
     }

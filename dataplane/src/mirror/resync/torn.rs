@@ -21,24 +21,24 @@ pub(in crate::mirror) struct Interrupted {
 impl Mirror {
     /// Blocks I/O to the region of a write that was sent and not acknowledged, until a resync.
     #[cold]
-    pub(in crate::mirror) fn interrupt_write(&mut self, p: PieceId) {
-        let piece = &self.pieces[p];
-        let place @ (c, region) = piece.place();
+    pub(in crate::mirror) fn interrupt_write(&mut self, piece_id: PieceId) {
+        let piece = &self.pieces[piece_id];
+        let place @ (chunk_no, region) = piece.place();
         self.interrupted.push(Interrupted {
             place,
             extent: usize::from(piece.extent) % EXTENTS_PER_REGION,
             blocks: block_mask(piece.first, piece.count),
         });
-        self.unsettle(c, region);
+        self.unsettle(chunk_no, region);
     }
 
     /// Withdraws the rotten blocks of an in-sync replica from adoption.
     pub(super) fn exclude_rot(
         &self,
-        place @ (c, region): (ChunkNo, u8),
+        place @ (chunk_no, region): (ChunkNo, u8),
         extents: &mut [ExtentDigest; EXTENTS_PER_REGION],
     ) {
-        if self.chunks[c].intact >> region & 1 == 0 {
+        if self.chunks[chunk_no].intact >> region & 1 == 0 {
             return;
         }
         let mut torn: [BlockMask; EXTENTS_PER_REGION] = Default::default();

@@ -88,9 +88,9 @@ impl Mirror {
     }
 
     /// Has a region verified, and all its bytes compared. Its chunk must be loaded.
-    pub(super) fn check_bytes(&mut self, (c, region): (ChunkNo, u8)) {
-        self.chunks[c].thorough |= 1 << region;
-        self.check_region((c, region));
+    pub(super) fn check_bytes(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        self.chunks[chunk_no].thorough |= 1 << region;
+        self.check_region((chunk_no, region));
     }
 
     /// The next region of the pass, unless the pass waits.
@@ -101,14 +101,14 @@ impl Mirror {
     }
 
     pub(super) fn pick_to_verify(&mut self) -> Option<(ChunkNo, u8, Work)> {
-        let (c, region) = self.if_whole(self.next_to_verify()?)?;
+        let (chunk_no, region) = self.if_whole(self.next_to_verify()?)?;
         self.verifying.walk.as_mut()?.advance();
-        Some((c, region, Work::Verify))
+        Some((chunk_no, region, Work::Verify))
     }
 
     /// Decides whether a new task compares all bytes, and gives it the corrections of its region.
-    pub(super) fn begin_verifying(&mut self, t: TaskId) {
-        let (task, verifying) = (&mut self.tasks[t], &mut self.verifying);
+    pub(super) fn begin_verifying(&mut self, task_id: TaskId) {
+        let (task, verifying) = (&mut self.tasks[task_id], &mut self.verifying);
         let chunk = &mut self.chunks[task.chunk];
         let lowest = verifying.walk.as_ref().and_then(Walk::lowest);
         let is_unverified = lowest.is_some_and(|lowest| lowest <= task.region_in_volume());
@@ -129,8 +129,8 @@ impl Mirror {
     }
 
     /// Queues again what a task that has stopped working leaves undone.
-    pub(super) fn end_verifying(&mut self, t: TaskId, is_done: bool) {
-        let (task, verifying) = (&mut self.tasks[t], &mut self.verifying);
+    pub(super) fn end_verifying(&mut self, task_id: TaskId, is_done: bool) {
+        let (task, verifying) = (&mut self.tasks[task_id], &mut self.verifying);
         let corrections = std::mem::take(&mut task.corrections);
         if let (Work::Verify, Some(walk)) = (task.work, &mut verifying.walk)
             && (!is_done || task.has_overflowed)
@@ -147,7 +147,7 @@ impl Mirror {
     }
 
     /// Notes a divergence that a task has found.
-    pub(super) fn diverged(&mut self, t: TaskId, divergence: Divergence) {
+    pub(super) fn diverged(&mut self, task_id: TaskId, divergence: Divergence) {
         let Verifying {
             divergences,
             corrections,
@@ -159,7 +159,7 @@ impl Mirror {
         }
         match divergences.len() < DIVERGENCES_MAX {
             true => divergences.push(divergence),
-            false => self.tasks[t].has_overflowed = true,
+            false => self.tasks[task_id].has_overflowed = true,
         }
     }
 }

@@ -104,18 +104,18 @@ impl BaseHoles {
 }
 
 /// The index of an extent's region in `found`, and its bit there.
-fn locate((c, extent): Extent) -> (usize, u16) {
+fn locate((chunk_no, extent): Extent) -> (usize, u16) {
     let extent = usize::from(extent);
     (
-        c.to_usize() * REGIONS_PER_CHUNK + extent / EXTENTS_PER_REGION,
+        chunk_no.to_usize() * REGIONS_PER_CHUNK + extent / EXTENTS_PER_REGION,
         1 << (extent % EXTENTS_PER_REGION),
     )
 }
 
 impl Mirror {
     /// Whether a base lies beneath a chunk.
-    pub(in crate::mirror) fn has_base_at(&self, c: ChunkNo) -> bool {
-        self.config.history.has_base && self.bases.first().is_none_or(|base| c.0 < base.shown)
+    pub(in crate::mirror) fn has_base_at(&self, chunk_no: ChunkNo) -> bool {
+        self.config.history.has_base && self.bases.first().is_none_or(|base| chunk_no.0 < base.shown)
     }
 
     /// Whether an extent is a hole. `None` if that takes a probe.
@@ -212,31 +212,31 @@ impl Mirror {
         }
     }
 
-    fn begin_probe(&mut self, n: usize, extent: Extent, is_urgent: bool, out: &mut Vec<Effect>) {
-        self.base_holes.probes[n] = Probe {
+    fn begin_probe(&mut self, probe_no: usize, extent: Extent, is_urgent: bool, out: &mut Vec<Effect>) {
+        self.base_holes.probes[probe_no] = Probe {
             extent,
             is_urgent,
             ..Probe::default()
         };
         if !self.has_base_at(extent.0) {
             // It was queued before the size of the base was known.
-            return self.answer_probe(n, true);
+            return self.answer_probe(probe_no, true);
         }
-        self.probe_replica(n, 0, out);
+        self.probe_replica(probe_no, 0, out);
     }
 
     /// Asks the first replica of a probe's base that can tell, from the index `from` on. One at which this extent hangs comes last.
-    fn probe_replica(&mut self, n: usize, from: usize, out: &mut Vec<Effect>) {
+    fn probe_replica(&mut self, probe_no: usize, from: usize, out: &mut Vec<Effect>) {
         let others = self.base_holes.probes;
-        let probe = &mut self.base_holes.probes[n];
-        let (c, extent) = probe.extent;
+        let probe = &mut self.base_holes.probes[probe_no];
+        let (chunk_no, extent) = probe.extent;
         let Some(base) = self.bases.get(probe.base) else {
-            return self.fail_probe(n);
+            return self.fail_probe(probe_no);
         };
         if base.salvage.is_some() {
-            return self.answer_probe(n, false);
+            return self.answer_probe(probe_no, false);
         }
-        let slots = base.chunks.get(c.to_usize()).unwrap_or_default();
+        let slots = base.chunks.get(chunk_no.to_usize()).unwrap_or_default();
         let usable = (from..slots.len()).filter(|&i| {
             let disk = &self.disks[usize::from(self.disks.known(slots[i].disk))];
             slots[i].state == SlotState::InSync && !slots[i].lost && disk.sealed
@@ -251,7 +251,7 @@ impl Mirror {
             let key = ChunkKey {
                 volume: base.id,
                 layer: base.layer,
-                chunk: c.0,
+                chunk: chunk_no.0,
             };
             let (disk, incarnation) = (slots[i].disk, slots[i].incarnation);
             let span = Span {
@@ -260,16 +260,16 @@ impl Mirror {
                 first: 0,
                 count: BLOCKS_PER_EXTENT as u8,
             };
-            self.send_probe(n, disk, span, out);
+            self.send_probe(probe_no, disk, span, out);
         }
-        if self.base_holes.probes[n].out == 0 {
-            self.fail_probe(n);
+        if self.base_holes.probes[probe_no].out == 0 {
+            self.fail_probe(probe_no);
         }
     }
 
     /// Asks all whole columns for one block each, which tells their version of the stripe. Any one of them may be outdated.
-    fn probe_columns(&mut self, n: usize, group: Group, out: &mut Vec<Effect>) {
-        let probe = self.base_holes.probes[n];
+    fn probe_columns(&mut self, probe_no: usize, group: Group, out: &mut Vec<Effect>) {
+        let probe = self.base_holes.probes[probe_no];
         let (_, extent) = group.scheme.locate(probe.extent.0.to_u32(), probe.extent.1);
         let mut poll = Poll {
             group,
@@ -287,39 +287,46 @@ impl Mirror {
                     count: 1,
                 };
                 poll.silent += 1;
-                self.send_probe(n, home.disk, span, out);
+                self.send_probe(probe_no, home.disk, span, out);
             }
         }
-        self.follow_poll(n, poll, out);
+        self.follow_poll(probe_no, poll, out);
     }
 
     /// Sends a read of a probe, if that is possible.
-    fn send_probe(&mut self, n: usize, disk: DiskUuid, span: Span, out: &mut Vec<Effect>) {
-        let (probe, d) = (&mut self.base_holes.probes[n], self.disks.known(disk));
+    fn send_probe(&mut self, probe_no: usize, disk: DiskUuid, span: Span, out: &mut Vec<Effect>) {
+        let (probe, disk_no) = (&mut self.base_holes.probes[probe_no], self.disks.known(disk));
         let is_wanted = self.phase == Phase::Serving || self.phase == Phase::Draining && probe.is_urgent;
         if let Some(memory) = &self.base_holes.memory
             && is_wanted
-            && self.disks[usize::from(d)].sealed
+            && self.disks[usize::from(disk_no)].sealed
         {
             (probe.out, probe.sent_at) = (probe.out + 1, self.now);
             let request = Request::Read {
                 span,
                 raw: false,
                 view: View::Base(self.bases[probe.base].epochs),
-                data: memory.payload(n * BLOCKS_PER_EXTENT + usize::from(span.first)),
+                data: memory.payload(probe_no * BLOCKS_PER_EXTENT + usize::from(span.first)),
             };
-            let purpose = Purpose::Probe { probe: n as u8 };
-            self.send(d, span.chunk.incarnation, purpose, request, out);
+            let purpose = Purpose::Probe {
+                probe: probe_no as u8,
+            };
+            self.send(disk_no, span.chunk.incarnation, purpose, request, out);
         }
     }
 
-    pub(in crate::mirror) fn probe_reply(&mut self, n: usize, reply: Option<Reply>, out: &mut Vec<Effect>) {
-        self.base_holes.probes[n].out -= 1;
-        let probe = self.base_holes.probes[n];
+    pub(in crate::mirror) fn probe_reply(
+        &mut self,
+        probe_no: usize,
+        reply: Option<Reply>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.base_holes.probes[probe_no].out -= 1;
+        let probe = self.base_holes.probes[probe_no];
         if (self.bases.get(probe.base)).is_none_or(|base| base.config != probe.config) {
             // The base may have moved the data between its mirror and its columns.
             if probe.out == 0 {
-                self.probe_replica(n, 0, out);
+                self.probe_replica(probe_no, 0, out);
             }
         } else if let Some(mut poll) = probe.poll {
             if let Some(Reply::Read {
@@ -330,7 +337,7 @@ impl Mirror {
                 poll.intact += u32::from(bad == 0);
                 poll.filled |= stripe::filled(version);
             }
-            self.follow_poll(n, poll, out);
+            self.follow_poll(probe_no, poll, out);
         } else if let Some(Reply::Read {
             holes, absent, bad, ..
         }) = reply
@@ -340,13 +347,13 @@ impl Mirror {
                 .group(probe.extent.0.to_u32())
                 .filter(|&group| !columns.is_new(group));
             match group {
-                _ if holes & !bad != BlockMask::MAX => self.answer_probe(n, false),
-                _ if absent == 0 => self.answer_probe(n, true),
-                Some(group) => self.probe_columns(n, group, out),
-                None => self.probe_beneath(n, out),
+                _ if holes & !bad != BlockMask::MAX => self.answer_probe(probe_no, false),
+                _ if absent == 0 => self.answer_probe(probe_no, true),
+                Some(group) => self.probe_columns(probe_no, group, out),
+                None => self.probe_beneath(probe_no, out),
             }
         } else {
-            self.probe_replica(n, probe.replica + 1, out);
+            self.probe_replica(probe_no, probe.replica + 1, out);
         }
         // After a failure the discards wait for the next tick.
         if probe.is_urgent && self.base_holes.urgent.is_empty() && self.is_hole(probe.extent).is_some() {
@@ -356,38 +363,38 @@ impl Mirror {
     }
 
     /// Goes on once all requests to the columns have ended. Two of any k columns have a record of each stripe.
-    fn follow_poll(&mut self, n: usize, poll: Poll, out: &mut Vec<Effect>) {
-        let (probe, scheme) = (&mut self.base_holes.probes[n], poll.group.scheme);
+    fn follow_poll(&mut self, probe_no: usize, poll: Poll, out: &mut Vec<Effect>) {
+        let (probe, scheme) = (&mut self.base_holes.probes[probe_no], poll.group.scheme);
         let (column, _) = scheme.locate(probe.extent.0.to_u32(), probe.extent.1);
         if probe.out > 0 {
             probe.poll = Some(poll);
         } else if poll.filled >> column & 1 != 0 || poll.intact + poll.silent < scheme.data() {
-            self.answer_probe(n, false);
+            self.answer_probe(probe_no, false);
         } else if poll.intact >= scheme.data() {
-            self.probe_beneath(n, out);
+            self.probe_beneath(probe_no, out);
         } else {
-            self.fail_probe(n);
+            self.fail_probe(probe_no);
         }
     }
 
     /// Goes on with the next base.
-    fn probe_beneath(&mut self, n: usize, out: &mut Vec<Effect>) {
-        let probe = &mut self.base_holes.probes[n];
+    fn probe_beneath(&mut self, probe_no: usize, out: &mut Vec<Effect>) {
+        let probe = &mut self.base_holes.probes[probe_no];
         probe.base += 1;
         if (self.bases.get(probe.base)).is_some_and(|base| probe.extent.0.to_u32() < base.shown) {
-            self.probe_replica(n, 0, out);
+            self.probe_replica(probe_no, 0, out);
         } else {
-            self.answer_probe(n, true);
+            self.answer_probe(probe_no, true);
         }
     }
 
-    fn answer_probe(&mut self, n: usize, is_hole: bool) {
+    fn answer_probe(&mut self, probe_no: usize, is_hole: bool) {
         let (
             Probe {
                 extent, is_urgent, ..
             },
             now,
-        ) = (self.base_holes.probes[n], self.now);
+        ) = (self.base_holes.probes[probe_no], self.now);
         let (region, bit) = locate(extent);
         if let Some((known, holes)) = self.base_holes.found.get_mut(region) {
             *known |= bit;
@@ -403,10 +410,10 @@ impl Mirror {
         }
     }
 
-    fn fail_probe(&mut self, n: usize) {
+    fn fail_probe(&mut self, probe_no: usize) {
         let holes = &mut self.base_holes;
-        if self.coding.is_on && !holes.probes[n].is_urgent && holes.failed.len() < FAILED_MAX {
-            holes.failed.insert(holes.probes[n].extent);
+        if self.coding.is_on && !holes.probes[probe_no].is_urgent && holes.failed.len() < FAILED_MAX {
+            holes.failed.insert(holes.probes[probe_no].extent);
         }
     }
 }

@@ -47,10 +47,10 @@ impl Mirror {
         if !old.eq(new) {
             self.doubt_bases();
         }
-        for p in self.pieces.ids() {
-            if self.pieces[p].base().is_some() {
-                self.pieces[p].tried = 0;
-                self.pieces[p].is_outdated |= is_coded;
+        for piece_id in self.pieces.ids() {
+            if self.pieces[piece_id].base().is_some() {
+                self.pieces[piece_id].tried = 0;
+                self.pieces[piece_id].is_outdated |= is_coded;
             }
         }
         self.retry_bases(out);
@@ -58,9 +58,9 @@ impl Mirror {
     }
 
     /// Moves a piece whose blocks were absent to the next level. Returns false if there is none: they are zeros.
-    pub(in crate::mirror) fn descend(&mut self, p: PieceId) -> bool {
-        let is_outdated = std::mem::take(&mut self.pieces[p].is_outdated);
-        let Piece { level, chunk, .. } = self.pieces[p];
+    pub(in crate::mirror) fn descend(&mut self, piece_id: PieceId) -> bool {
+        let is_outdated = std::mem::take(&mut self.pieces[piece_id].is_outdated);
+        let Piece { level, chunk, .. } = self.pieces[piece_id];
         // The bases may not be known yet. A chunk that was added since has no data in this base or beneath.
         let has_more = match self.bases.get(usize::from(level / 2)) {
             Some(base) => chunk.0 < base.shown,
@@ -68,20 +68,20 @@ impl Mirror {
         };
         let next = match level % 2 {
             0 if is_outdated => level,
-            0 if self.group_beneath(p).is_some() => level + 1,
+            0 if self.group_beneath(piece_id).is_some() => level + 1,
             _ if has_more => (level | 1) + 1,
             _ => return false,
         };
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         (piece.level, piece.tried, piece.refused) = (next, 0, 0);
         true
     }
 
     /// Asks a column, or a replica of the piece's base, for the blocks that it lacks.
-    pub(in crate::mirror) fn read_base(&mut self, p: PieceId, out: &mut Vec<Effect>) {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn read_base(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        let piece = &self.pieces[piece_id];
         if piece.level % 2 == 1 {
-            return self.read_columns(p, out);
+            return self.read_columns(piece_id, out);
         }
         let Some(base) = piece.base().and_then(|base| self.bases.get(base)) else {
             return;
@@ -89,8 +89,8 @@ impl Mirror {
         if piece.chunk.0 >= base.shown {
             let absent = BlockMask::MAX;
             return match piece.stage {
-                Stage::EdgeRead => self.edge_reply(p, piece.edges_left, (true, false, false), out),
-                _ => self.read_reply(p, (absent, 0, 0, 0), out),
+                Stage::EdgeRead => self.edge_reply(piece_id, piece.edges_left, (true, false, false), out),
+                _ => self.read_reply(piece_id, (absent, 0, 0, 0), out),
             };
         }
         let list = &base.chunks[piece.chunk];
@@ -98,23 +98,23 @@ impl Mirror {
         let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
         if in_sync & !piece.tried == 0
             || self
-                .salvage_of(p)
+                .salvage_of(piece_id)
                 .is_some_and(|salvage| salvage.withholds(piece.chunk.0))
         {
-            self.give_edges(p, out);
-            return self.finish(p, Some(OpError::Io), out);
+            self.give_edges(piece_id, out);
+            return self.finish(piece_id, Some(OpError::Io), out);
         }
         let usable = slots(in_sync & !piece.tried & !piece.refused).filter_map(|slot| {
             let there = &list[usize::from(slot)];
-            let d = self.disks.known(there.disk);
-            let disk = &self.disks[usize::from(d)];
+            let disk_no = self.disks.known(there.disk);
+            let disk = &self.disks[usize::from(disk_no)];
             // The owner of the base has not marked the blocks of a `lost` replica yet.
             let cost = (
                 disk.avoided_until > self.now,
-                self.disk_of_run(p) != Some(d),
-                disk.out + disk.handicap(self.far_for(p)),
+                self.disk_of_run(piece_id) != Some(disk_no),
+                disk.out + disk.handicap(self.far_for(piece_id)),
             );
-            (disk.sealed && !there.lost).then_some((cost, slot, d))
+            (disk.sealed && !there.lost).then_some((cost, slot, disk_no))
         });
         let Some((_, slot, disk)) = usable.min() else {
             return;
@@ -130,8 +130,8 @@ impl Mirror {
             piece.extent,
             View::Base(base.epochs),
         );
-        self.last_read = (self.pieces[p].op, extent, disk);
-        self.ask_beneath(p, slot, |mirror, purpose, (first, count, data)| {
+        self.last_read = (self.pieces[piece_id].op, extent, disk);
+        self.ask_beneath(piece_id, slot, |mirror, purpose, (first, count, data)| {
             let span = Span {
                 chunk,
                 extent,
@@ -152,29 +152,37 @@ impl Mirror {
     /// are read side by side, and `base_reply` joins their replies into one.
     pub(in crate::mirror) fn ask_beneath(
         &mut self,
-        p: PieceId,
+        piece_id: PieceId,
         slot: u8,
         mut ask: impl FnMut(&mut Self, Purpose, (u8, u8, Payload)),
     ) {
-        let (edge, from, _, data) = self.next_of_base(p);
+        let (edge, from, _, data) = self.next_of_base(piece_id);
         let asked = match edge {
-            0 => self.pieces[p].bad,
+            0 => self.pieces[piece_id].bad,
             _ => 1 << from,
         };
-        self.pieces[p].found = Some(Found {
+        self.pieces[piece_id].found = Some(Found {
             asked,
             ..Found::default()
         });
         mask_runs(asked, |first, count| {
-            self.pieces[p].out += 1;
+            self.pieces[piece_id].out += 1;
             let data = data.advance(usize::from(first - from) * BLOCK);
-            ask(self, Purpose::Base { piece: p, slot, edge }, (first, count, data));
+            ask(
+                self,
+                Purpose::Base {
+                    piece: piece_id,
+                    slot,
+                    edge,
+                },
+                (first, count, data),
+            );
         });
     }
 
     /// What a piece reads next: the edge or zero, the first block, the number of blocks, and their memory.
-    pub(in crate::mirror) fn next_of_base(&self, p: PieceId) -> (u8, u8, u8, Payload) {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn next_of_base(&self, piece_id: PieceId) -> (u8, u8, u8, Payload) {
+        let piece = &self.pieces[piece_id];
         if piece.stage == Stage::EdgeRead {
             let (edge, block) = match piece.edges_left & HEAD {
                 0 => (TAIL, piece.first + piece.count - 1),
@@ -182,10 +190,10 @@ impl Mirror {
             };
             return (edge, block, 1, self.edges.block(piece.edge_pair, edge));
         }
-        let run = self.missing_run(p);
+        let run = self.missing_run(piece_id);
         let first = run.trailing_zeros() as u8;
         let data = self
-            .piece_data(p)
+            .piece_data(piece_id)
             .advance(usize::from(first - piece.first) * BLOCK);
         (0, first, run.count_ones() as u8, data)
     }
@@ -193,16 +201,16 @@ impl Mirror {
     /// Handles the end of a read of a base. `reply` is `None` if the disk is gone.
     pub(in crate::mirror) fn base_reply(
         &mut self,
-        p: PieceId,
+        piece_id: PieceId,
         slot: u8,
         edge: u8,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let piece = &mut self.pieces[p];
+        let piece = &mut self.pieces[piece_id];
         piece.out -= 1;
         if piece.stage == Stage::Ended {
-            return self.piece_released(p, out);
+            return self.piece_released(piece_id, out);
         }
         piece.found = match (piece.found, reply) {
             (
@@ -237,19 +245,19 @@ impl Mirror {
         ) = piece.found
         else {
             piece.refused |= 1 << slot;
-            return self.recheck_piece(p, out);
+            return self.recheck_piece(piece_id, out);
         };
         piece.tried |= u8::from(bad != 0) << slot;
         // What a column has lost, the others may still give.
         let lost = if piece.reads_columns() { 0 } else { lost };
         if edge == 0 {
-            self.take_found(p, Found { lost, ..found }, out);
-        } else if lost != 0 && self.seeks_in_stripes(p, edge.into()) {
-            self.pieces[p].tried = 0;
-            self.edge_reply(p, edge, (false, true, false), out);
+            self.take_found(piece_id, Found { lost, ..found }, out);
+        } else if lost != 0 && self.seeks_in_stripes(piece_id, edge.into()) {
+            self.pieces[piece_id].tried = 0;
+            self.edge_reply(piece_id, edge, (false, true, false), out);
         } else {
-            self.pieces[p].tried &= if bad == 0 { 0 } else { u8::MAX };
-            self.edge_reply(p, edge, (holes != 0, absent != 0, bad != 0), out);
+            self.pieces[piece_id].tried &= if bad == 0 { 0 } else { u8::MAX };
+            self.edge_reply(piece_id, edge, (holes != 0, absent != 0, bad != 0), out);
         }
     }
 
@@ -258,11 +266,11 @@ impl Mirror {
         if !self.config.history.has_beneath() {
             return;
         }
-        for p in self.pieces.ids() {
-            let piece = &self.pieces[p];
-            if self.pieces.is_used(p) && piece.level > 0 && piece.reads() && piece.out == 0 {
-                self.pieces[p].refused = 0;
-                self.recheck_piece(p, out);
+        for piece_id in self.pieces.ids() {
+            let piece = &self.pieces[piece_id];
+            if self.pieces.is_used(piece_id) && piece.level > 0 && piece.reads() && piece.out == 0 {
+                self.pieces[piece_id].refused = 0;
+                self.recheck_piece(piece_id, out);
             }
         }
     }

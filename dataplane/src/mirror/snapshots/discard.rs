@@ -14,14 +14,14 @@ const WAIT_MS: u64 = 5_000;
 impl Mirror {
     /// Decides whether a piece of zeros is a discard that hides older data. Returns false if it was requeued.
     #[inline(never)]
-    pub(in crate::mirror) fn admit_zeros(&mut self, p: PieceId, out: &mut Vec<Effect>) -> bool {
-        let piece = &self.pieces[p];
-        let (op, (c, region)) = (&self.ops[piece.op as usize], piece.place());
+    pub(in crate::mirror) fn admit_zeros(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) -> bool {
+        let piece = &self.pieces[piece_id];
+        let (op, (chunk_no, region)) = (&self.ops[piece.op as usize], piece.place());
         let may_hide = op.kind == OpKind::Discard && usize::from(piece.count) == BLOCKS_PER_EXTENT;
         let may_wait = self.now - op.progress < WAIT_MS.min(self.timeouts.io_ms(&self.limits) / 2);
-        let chunk = &self.chunks[c];
+        let chunk = &self.chunks[chunk_no];
         // Without a snapshot, a clone changes the newest record in place.
-        self.pieces[p].hides = may_hide
+        self.pieces[piece_id].hides = may_hide
             && self.epoch == Version(1)
             && !self.config.history.is_coded
             && chunk.given_up >> region & 1 == 0;
@@ -30,15 +30,15 @@ impl Mirror {
         }
         let disks =
             || slots(chunk.targets(region).1).map(|slot| usize::from(chunk.slots[usize::from(slot)].disk));
-        if disks().any(|d| self.disks[d].room.known_until <= self.now) {
+        if disks().any(|disk_no| self.disks[disk_no].room.known_until <= self.now) {
             self.ask_for_room(out);
-            self.requeue_write(p);
+            self.requeue_write(piece_id);
             return false;
         }
-        if disks().all(|d| self.disks[d].room.for_discards > 0) {
-            self.pieces[p].hides = true;
-            for d in disks() {
-                let room = &mut self.disks[d].room;
+        if disks().all(|disk_no| self.disks[disk_no].room.for_discards > 0) {
+            self.pieces[piece_id].hides = true;
+            for disk_no in disks() {
+                let room = &mut self.disks[disk_no].room;
                 room.for_discards -= 1;
                 if room.for_discards == 0 {
                     room.known_until = 0;
@@ -50,8 +50,8 @@ impl Mirror {
 
     /// Counts an acknowledged discard of a whole extent that has left a snapshot's data or a stripe visible.
     #[inline(never)]
-    pub(in crate::mirror) fn count_if_ignored(&mut self, p: PieceId) {
-        let piece = &self.pieces[p];
+    pub(in crate::mirror) fn count_if_ignored(&mut self, piece_id: PieceId) {
+        let piece = &self.pieces[piece_id];
         if self.ops[piece.op as usize].kind != OpKind::Discard
             || usize::from(piece.count) != BLOCKS_PER_EXTENT
         {

@@ -39,25 +39,25 @@ impl Mirror {
     }
 
     /// Requeues a write until the coding has caught up.
-    pub(in crate::mirror) fn wait_for_coding(&mut self, p: PieceId) {
+    pub(in crate::mirror) fn wait_for_coding(&mut self, piece_id: PieceId) {
         self.throttled_until = self.now + 1_000;
-        self.requeue_write(p);
+        self.requeue_write(piece_id);
     }
 
     /// Requeues a write that no replica has, to be tried again at the next tick.
     #[cold]
-    pub(in crate::mirror) fn wait_for_room(&mut self, p: PieceId) {
+    pub(in crate::mirror) fn wait_for_room(&mut self, piece_id: PieceId) {
         self.crowded_until = self.now + 1_000;
-        self.requeue_write(p);
+        self.requeue_write(piece_id);
     }
 
     /// The same without a lack of space.
-    pub(in crate::mirror) fn requeue_write(&mut self, p: PieceId) {
-        let piece = &mut self.pieces[p];
+    pub(in crate::mirror) fn requeue_write(&mut self, piece_id: PieceId) {
+        let piece = &mut self.pieces[piece_id];
         (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
         let place = piece.place();
-        self.writes.remove(&mut self.pieces, p);
-        self.step_back(p);
+        self.writes.remove(&mut self.pieces, piece_id);
+        self.step_back(piece_id);
         if !self.crowded.contains(&place) {
             self.crowded.push(place);
         }
@@ -68,9 +68,9 @@ impl Mirror {
             // Only the first discards find room for their probes, so those that have waited longest go first.
             self.crowded.reverse();
         }
-        while let Some((c, region)) = self.crowded.pop() {
-            self.load(c);
-            self.recheck_region(c, region);
+        while let Some((chunk_no, region)) = self.crowded.pop() {
+            self.load(chunk_no);
+            self.recheck_region(chunk_no, region);
         }
     }
 }

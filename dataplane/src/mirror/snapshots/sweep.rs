@@ -77,8 +77,8 @@ impl Mirror {
     }
 
     /// Ends the visit of a task that has stopped working.
-    pub(in crate::mirror) fn end_visit(&mut self, t: TaskId, done: bool) {
-        let task = &self.tasks[t];
+    pub(in crate::mirror) fn end_visit(&mut self, task_id: TaskId, done: bool) {
+        let task = &self.tasks[task_id];
         let visit = match task.work {
             Work::Sweep(visit) => visit,
             Work::Code(errand) if !done => return self.retry_visit((task.chunk, task.region), errand),
@@ -106,9 +106,9 @@ impl Mirror {
     }
 
     /// Looks at the records of an epoch that is equal on all members, and starts the merges.
-    pub(in crate::mirror) fn sweep_epoch(&mut self, t: TaskId, out: &mut Vec<Effect>) {
+    pub(in crate::mirror) fn sweep_epoch(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
         let views = self.views();
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         task.stage = Stage::Merging;
         task.diverged |= task.bytes.diverged;
         // A region in doubt is settled by this task, and swept by the next.
@@ -120,20 +120,20 @@ impl Mirror {
             planted::on(Bug::SweepAcrossViews)
                 || views.iter().all(|view| view.shows(other) == view.shows(epoch))
         };
-        for e in 0..EXTENTS_PER_REGION {
-            let task = &mut self.tasks[t];
-            let digests = || task.digests.iter().flatten().map(|digest| &digest[e]);
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let task = &mut self.tasks[task_id];
+            let digests = || task.digests.iter().flatten().map(|digest| &digest[extent_no]);
             if digests().all(|digest| digest.image.version == Version::ZERO) {
                 continue;
             }
             let image = task.digests[usize::from(source)]
                 .as_ref()
-                .expect("every member has answered")[e]
+                .expect("every member has answered")[extent_no]
                 .image;
             // A merge would put the bytes of one replica on all, before anybody has chosen them.
-            let is_mergeable = task.bytes.diverged >> e & 1 == 0;
-            let twin = (task.kept[e].iter()).rposition(|kept| is_mergeable && is_twin(kept.epoch));
-            let wanted = twin.map(|at| image.known() & !task.kept[e][at].image.known());
+            let is_mergeable = task.bytes.diverged >> extent_no & 1 == 0;
+            let twin = (task.kept[extent_no].iter()).rposition(|kept| is_mergeable && is_twin(kept.epoch));
+            let wanted = twin.map(|at| image.known() & !task.kept[extent_no][at].image.known());
             // Zeros of epoch zero read like absent blocks, and a replica may have forgotten them. In a region that is given
             // up they are known, and no replica forgets them.
             let forgettable = if epoch == Version::ZERO && task.given_up == 0 {
@@ -144,48 +144,53 @@ impl Mirror {
             let wanted = wanted.map(|blocks| blocks & !forgettable);
             // A removal that a crash has interrupted ends before the doubt does: no later owner would know of it.
             let is_begun = digests().any(|digest| digest.bad & digest.image.valid != 0);
-            let is_chosen = task.diverged >> e & 1 == 0;
+            let is_chosen = task.diverged >> extent_no & 1 == 0;
             let in_place = is_chosen
                 && is_shown
-                && twin.is_some_and(|at| self.merges_in_place(t, &self.tasks[t].kept[e][at].image, &image));
-            let task = &mut self.tasks[t];
+                && twin.is_some_and(|at| {
+                    self.merges_in_place(task_id, &self.tasks[task_id].kept[extent_no][at].image, &image)
+                });
+            let task = &mut self.tasks[task_id];
             if !is_shown || wanted == Some(0) && !in_place {
                 if !is_in_doubt || is_begun && task.suspect == 0 && !planted::on(Bug::SettleBeforeRemoval) {
-                    task.removals.push((e as u8, epoch));
+                    task.removals.push((extent_no as u8, epoch));
                 }
                 continue;
             }
-            task.kept[e].push(Record { epoch, image });
+            task.kept[extent_no].push(Record { epoch, image });
             let (Some(at), Some(wanted), false) = (twin, wanted, is_in_doubt) else {
                 continue;
             };
-            task.merges[e] = Some((at, wanted));
+            task.merges[extent_no] = Some((at, wanted));
             if !task.take_memory() {
-                return self.postpone(t);
+                return self.postpone(task_id);
             }
-            self.read_to_merge(t, e, in_place, out);
+            self.read_to_merge(task_id, extent_no, in_place, out);
         }
-        if !self.tasks[t].waiting() {
-            self.next_epoch(t, out);
+        if !self.tasks[task_id].waiting() {
+            self.next_epoch(task_id, out);
         }
     }
 
     pub(in crate::mirror) fn install_on_all(
         &mut self,
-        t: TaskId,
-        e: usize,
+        task_id: TaskId,
+        extent_no: usize,
         epoch: Version,
         what: (ExtentImage, BlockMask, Payload),
         out: &mut Vec<Effect>,
     ) {
         let (image, write, data) = what;
-        for slot in slots(self.tasks[t].members) {
+        for slot in slots(self.tasks[task_id].members) {
             // All blocks that do not keep their data are written, or zeroed.
             self.spend(
-                t,
+                task_id,
                 u64::from((write | !image.valid).count_ones().max(1)) * BLOCK as u64,
             );
-            let (chunk, extent) = (self.chunk_ref(self.tasks[t].chunk, slot), self.tasks[t].extent(e));
+            let (chunk, extent) = (
+                self.chunk_ref(self.tasks[task_id].chunk, slot),
+                self.tasks[task_id].extent(extent_no),
+            );
             let request = Request::Install {
                 chunk,
                 extent,
@@ -196,18 +201,18 @@ impl Mirror {
                 write,
                 data,
             };
-            self.send_step(t, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { slot }, slot, request, out);
         }
     }
 
     /// Removes the records that have only zeros and cover nothing, once all epochs were looked at.
-    pub(in crate::mirror) fn sweep_zeros(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        let task = &self.tasks[t];
+    pub(in crate::mirror) fn sweep_zeros(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        let task = &self.tasks[task_id];
         let is_bare = || !task.codes() && self.bare_regions(task.chunk) >> task.region & 1 != 0;
         if !task.sweeps() || self.has_columns(task.chunk) && !is_bare() {
             return;
         }
-        let (history, task) = (&self.config.history, &self.tasks[t]);
+        let (history, task) = (&self.config.history, &self.tasks[task_id]);
         // A clone may read a stale replica, on which the older records are still there.
         let is_whole = task.in_sync.count_ones() as usize == self.config.chunks[task.chunk].len();
         let can_free = !history.has_clones || is_whole && !self.has_columns(task.chunk);
@@ -215,37 +220,40 @@ impl Mirror {
             return;
         }
         // For the same reason, all members need the removal of the older records durably.
-        let needs_flush = history.has_clones || !self.may_merge(t);
-        for e in 0..EXTENTS_PER_REGION {
-            let task = &self.tasks[t];
+        let needs_flush = history.has_clones || !self.may_merge(task_id);
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let task = &self.tasks[task_id];
             let is_empty = |kept: &&Record| kept.image.valid | kept.image.lost == 0;
-            let mut empty = task.kept[e].iter().rev().take_while(is_empty);
+            let mut empty = task.kept[extent_no].iter().rev().take_while(is_empty);
             let Some(&lowest) = empty.find(|kept| kept.epoch != Version::ZERO) else {
                 continue;
             };
-            let (place, extent) = ((task.chunk, task.region), task.extent(e));
+            let (place, extent) = ((task.chunk, task.region), task.extent(extent_no));
             if self.may_hide_base((place.0, extent), out) || self.keeps_zeros(place, lowest) {
                 continue;
             }
-            let task = &mut self.tasks[t];
+            let task = &mut self.tasks[task_id];
             // What it covers must be gone first.
-            let is_covering = task.removals.iter().any(|&(other, _)| usize::from(other) == e);
-            task.sweep_again |= is_covering || needs_flush || task.kept[e].len() > 1;
+            let is_covering = task
+                .removals
+                .iter()
+                .any(|&(other, _)| usize::from(other) == extent_no);
+            task.sweep_again |= is_covering || needs_flush || task.kept[extent_no].len() > 1;
             match (is_covering, needs_flush) {
                 (true, _) => {}
-                (false, true) => task.removals.push((e as u8, lowest.epoch)),
-                (false, false) => self.remove_zeros(t, e, lowest.epoch, out),
+                (false, true) => task.removals.push((extent_no as u8, lowest.epoch)),
+                (false, false) => self.remove_zeros(task_id, extent_no, lowest.epoch, out),
             }
         }
     }
 
     /// Removes the records that are not needed any more. All members are flushed.
-    pub(in crate::mirror) fn remove_records(&mut self, t: TaskId, out: &mut Vec<Effect>) {
-        self.tasks[t].stage = Stage::Flushing;
-        for (e, epoch) in std::mem::take(&mut self.tasks[t].removals) {
+    pub(in crate::mirror) fn remove_records(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+        self.tasks[task_id].stage = Stage::Flushing;
+        for (extent_no, epoch) in std::mem::take(&mut self.tasks[task_id].removals) {
             self.install_on_all(
-                t,
-                e.into(),
+                task_id,
+                extent_no.into(),
                 epoch,
                 (ExtentImage::default(), 0, Payload::NONE),
                 out,

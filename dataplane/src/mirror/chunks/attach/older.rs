@@ -15,13 +15,13 @@ impl Mirror {
     /// Has the replicas on older disks dropped, or at least compared before they are read. Returns whether there were any.
     pub(super) fn drop_older_disks(&mut self) -> bool {
         let (is_older, unsure) = self.compare_ages();
-        for &c in &unsure {
-            self.load(c);
-            self.add_unsettled(c, u64::MAX);
+        for &chunk_no in &unsure {
+            self.load(chunk_no);
+            self.add_unsettled(chunk_no, u64::MAX);
         }
-        for d in (0..self.disks.len()).filter(|&d| is_older[d]) {
-            for c in Vec::from_iter(self.disks[d].replicas.iter()) {
-                self.drop_older_replicas(c, &is_older);
+        for disk_no in (0..self.disks.len()).filter(|&disk_no| is_older[disk_no]) {
+            for chunk_no in Vec::from_iter(self.disks[disk_no].replicas.iter()) {
+                self.drop_older_replicas(chunk_no, &is_older);
             }
         }
         !unsure.is_empty() || is_older.contains(&true)
@@ -53,18 +53,18 @@ impl Mirror {
             });
         }
         let mut settled = vec![((Version::ZERO, 0), 0); self.config.chunks.len()];
-        for (d, ages) in ages.iter().enumerate() {
+        for (disk_no, ages) in ages.iter().enumerate() {
             for age in ages {
                 let best = &mut settled[age.chunk.key.chunk as usize];
-                *best = (age.settled, d).max(*best);
+                *best = (age.settled, disk_no).max(*best);
             }
         }
-        for (d, ages) in ages.iter().enumerate() {
+        for (disk_no, ages) in ages.iter().enumerate() {
             let newest = ages.iter().map(|age| age.newest).max().unwrap_or_default();
             for age in ages {
                 let ((version, region), holder) = settled[age.chunk.key.chunk as usize];
                 if age.newest < version && age.doubtful >> region & 1 == 0 {
-                    is_older[if newest > version { holder } else { d }] = true;
+                    is_older[if newest > version { holder } else { disk_no }] = true;
                 } else if age.newest < version {
                     // A crash may have interrupted the removal of that record.
                     unsure.push(ChunkNo(age.chunk.key.chunk));
@@ -75,25 +75,25 @@ impl Mirror {
     }
 
     /// A comparison would bring back the records that were removed since, so an older replica is dropped if another has all writes.
-    fn drop_older_replicas(&mut self, c: ChunkNo, is_older: &[bool]) {
-        self.load(c);
-        let chunk = &self.chunks[c];
-        let older = slots_where(chunk.in_sync, |i| {
-            is_older[usize::from(chunk.slots[usize::from(i)].disk)]
+    fn drop_older_replicas(&mut self, chunk_no: ChunkNo, is_older: &[bool]) {
+        self.load(chunk_no);
+        let chunk = &self.chunks[chunk_no];
+        let older = slots_where(chunk.in_sync, |slot_no| {
+            is_older[usize::from(chunk.slots[usize::from(slot_no)].disk)]
         });
-        let keeps = |i: u8| {
-            let disk = self.disks[usize::from(chunk.slots[usize::from(i)].disk)].uuid;
-            let mut list = self.config.chunks[c].iter();
+        let keeps = |slot_no: u8| {
+            let disk = self.disks[usize::from(chunk.slots[usize::from(slot_no)].disk)].uuid;
+            let mut list = self.config.chunks[chunk_no].iter();
             list.any(|slot| slot.disk == disk && self.keeps(slot))
         };
-        let has_all = |i: u8| {
-            let slot = &chunk.slots[usize::from(i)];
-            slot.present && !slot.suspect && (keeps(i) || !slots(older).any(keeps))
+        let has_all = |slot_no: u8| {
+            let slot = &chunk.slots[usize::from(slot_no)];
+            slot.present && !slot.suspect && (keeps(slot_no) || !slots(older).any(keeps))
         };
         if older != 0 && slots(chunk.in_sync & !older).any(has_all) {
-            self.lose_slots(c, older, ReplicaFault::Data);
+            self.lose_slots(chunk_no, older, ReplicaFault::Data);
         } else if older != 0 {
-            self.add_unsettled(c, u64::MAX);
+            self.add_unsettled(chunk_no, u64::MAX);
         }
     }
 }

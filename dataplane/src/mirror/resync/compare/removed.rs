@@ -16,28 +16,28 @@ use crate::replica::ExtentDigest;
 
 impl Task {
     /// The in-sync members that certainly have no record of an extent in the present epoch.
-    fn without_record(&self, e: usize) -> impl Iterator<Item = u8> {
+    fn without_record(&self, extent_no: usize) -> impl Iterator<Item = u8> {
         let sound = self.in_sync & !self.suspect & !self.given_up;
-        slots(sound).filter(move |&slot| *self.digest(slot, e) == ExtentDigest::default())
+        slots(sound).filter(move |&slot| *self.digest(slot, extent_no) == ExtentDigest::default())
     }
 
     /// The highest version of an extent's record in the present epoch, on the in-sync members.
-    fn version_of(&self, e: usize) -> Version {
-        let versions = slots(self.in_sync).map(|slot| self.digest(slot, e).image.version);
+    fn version_of(&self, extent_no: usize) -> Version {
+        let versions = slots(self.in_sync).map(|slot| self.digest(slot, extent_no).image.version);
         versions.max().unwrap_or_default()
     }
 }
 
 impl Mirror {
     /// Begins or continues a survey with the digests that have arrived. Returns whether the task waits for further ones.
-    pub(super) fn survey_beneath(&mut self, t: TaskId, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn survey_beneath(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
         let history = &self.config.history;
-        let task = &mut self.tasks[t];
+        let task = &mut self.tasks[task_id];
         if task.survey.is_running {
             for slot in slots(task.in_sync) {
-                for e in 0..EXTENTS_PER_REGION {
-                    let version = task.digest(slot, e).image.version;
-                    let newest = &mut task.survey.newest[e][usize::from(slot)];
+                for extent_no in 0..EXTENTS_PER_REGION {
+                    let version = task.digest(slot, extent_no).image.version;
+                    let newest = &mut task.survey.newest[extent_no][usize::from(slot)];
                     *newest = version.max(*newest);
                 }
             }
@@ -47,7 +47,9 @@ impl Mirror {
         } else {
             // No write goes beneath the present epoch, except those that a volume with a code makes in place.
             let is_lowest = task.epoch == self.epoch && (self.epoch != Version(1) || history.has_base);
-            let differs = |e| task.version_of(e) != Version::ZERO && task.without_record(e).next().is_some();
+            let differs = |extent_no| {
+                task.version_of(extent_no) != Version::ZERO && task.without_record(extent_no).next().is_some()
+            };
             if [Version::ZERO, task.survey.epoch].contains(&task.epoch)
                 || is_lowest
                 || !(0..EXTENTS_PER_REGION).any(differs)
@@ -60,30 +62,30 @@ impl Mirror {
                 newest: vec![Default::default(); EXTENTS_PER_REGION],
             };
         }
-        self.begin_epoch(t, out);
+        self.begin_epoch(task_id, out);
         true
     }
 
     /// Hides from a task's plans the records that an in-sync replica has removed. They go with the task's leftovers.
-    pub(super) fn defer_removed(&mut self, t: TaskId) {
-        let task = &self.tasks[t];
+    pub(super) fn defer_removed(&mut self, task_id: TaskId) {
+        let task = &self.tasks[task_id];
         if task.epoch == Version::ZERO || task.epoch != task.survey.epoch {
             return;
         }
         let place = (task.chunk, task.region);
-        for e in 0..EXTENTS_PER_REGION {
-            let task = &mut self.tasks[t];
-            let version = task.version_of(e);
-            let is_later = |slot: u8| task.survey.newest[e][usize::from(slot)] > version;
-            if version == Version::ZERO || !task.without_record(e).any(is_later) {
+        for extent_no in 0..EXTENTS_PER_REGION {
+            let task = &mut self.tasks[task_id];
+            let version = task.version_of(extent_no);
+            let is_later = |slot: u8| task.survey.newest[extent_no][usize::from(slot)] > version;
+            if version == Version::ZERO || !task.without_record(extent_no).any(is_later) {
                 continue;
             }
             for slot in slots(task.in_sync) {
                 let digest = task.digests[usize::from(slot)]
                     .as_mut()
                     .expect("every member has answered");
-                let leftover = (task.epoch, slot, e as u8);
-                if std::mem::take(&mut digest[e]).image.version != Version::ZERO
+                let leftover = (task.epoch, slot, extent_no as u8);
+                if std::mem::take(&mut digest[extent_no]).image.version != Version::ZERO
                     && !task.leftovers.contains(&leftover)
                 {
                     task.leftovers.push(leftover);
