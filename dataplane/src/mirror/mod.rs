@@ -41,12 +41,15 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use chunks::attach::Attachment;
+use chunks::propose::Proposed;
+use disks::stamps::Stamping;
+use io::read::Reads;
 use parts::agenda::Agenda;
 use parts::chunk_table::Chunks;
 use parts::conflicts::Conflicts;
 #[cfg(test)]
 pub(crate) use parts::deadline;
-use parts::deadline::Deadline;
 use parts::disk::Disks;
 use parts::edge_memory::EdgeMemory;
 use parts::flushes::Flushes;
@@ -54,7 +57,7 @@ use parts::index::{ChunkNo, PieceId, Table, TaskId};
 pub use parts::limits::{Limits, SHORT_OF_SPACE, WINDOW};
 use parts::piece::{Op, Ops, Piece};
 use parts::requests::{Pending, Purpose, Requests};
-use parts::schedule::{Compares, Scrub};
+use parts::schedule::Compares;
 use parts::slab::Slab;
 use parts::sweep_queue::SweepQueue;
 use parts::sync_queue::SyncQueue;
@@ -68,14 +71,14 @@ pub use parts::types::{
 };
 use parts::versions::Versions;
 use parts::write_order::WriteOrder;
-use resync::hash::Hashing;
-use resync::torn::Interrupted;
-use resync::verify::Verifying;
+use resync::catch_up::Chores;
+use resync::{Passes, Unsettled};
 use snapshots::base_holes::BaseHoles;
 use snapshots::cut::Cuts;
+use snapshots::room::Crowding;
 use snapshots::young_zeros::YoungZeros;
 
-use crate::config::{Base, Outcome, Proposal, VolumeConfig};
+use crate::config::{Base, Outcome, VolumeConfig};
 use crate::ids::{ChunkKey, DiskUuid, Version};
 use crate::placement::Placement;
 use crate::replica::{ChunkRef, Header, Reply, View};
@@ -85,11 +88,9 @@ use crate::replica::{ChunkRef, Header, Reply, View};
 pub struct Mirror {
     config: VolumeConfig,
     limits: Limits,
-    /// The kind of the checksums of new writes.
-    crc: crate::checksum::Crc,
     phase: Phase,
     now: u64,
-    started: u64,
+    attachment: Attachment,
     disks: Disks,
     chunks: Chunks,
     agenda: Agenda,
@@ -102,32 +103,19 @@ pub struct Mirror {
     writes: WriteOrder,
     versions: Versions,
     timeouts: Timeouts,
-    /// The lease is known to be valid, so reads need no confirmation.
-    leased: bool,
-    confirms: u32,
-    /// The operation, extent and disk of the last read that was sent.
-    last_read: (u32, u16, u16),
-    /// The disk of a bad direct read, until the next read is sent.
-    suspect_disk: Option<u16>,
+    reads: Reads,
     flushes: Flushes,
     edges: EdgeMemory,
+    stamping: Stamping,
     // Resync.
     tasks: Table<TaskId, Task>,
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(ChunkNo, u8), Unreadable>,
-    /// The interrupted writes of unsettled regions.
-    interrupted: Vec<Interrupted>,
+    unsettled: Unsettled,
     compares: Compares,
-    scrub: Scrub,
-    deadlines: [Deadline; Chore::ALL.len()],
-    /// Due regions begin while there are fewer background tasks than this.
-    due_tasks: u16,
-    granted_at: u64,
-    /// The chore that had the last turn at them.
-    due_turn: usize,
-    hashing: Option<Hashing>,
-    verifying: Verifying,
+    passes: Passes,
+    chores: Chores,
     // Snapshots.
     cuts: Cuts,
     /// The epoch of new writes, and the records that reads see. Both follow from the history and the cuts.
@@ -138,26 +126,11 @@ pub struct Mirror {
     base_holes: BaseHoles,
     sweeps: SweepQueue,
     young_zeros: YoungZeros,
-    /// Regions in which writes wait for room, and until when that counts as a lack of space.
-    crowded: Vec<(ChunkNo, u8)>,
-    crowded_until: u64,
-    /// Until when writes count as waiting for the coding.
-    throttled_until: u64,
-    /// Until then sweeps come before rebuilds.
-    sweeps_first_until: u64,
+    crowding: Crowding,
     coding: coding::Coding,
     // Control.
-    proposed: Option<Proposal>,
-    proposed_at: u64,
-    /// The configuration of the stamp that a disk needs for further requests, and whether any disk may lack it.
-    stamp_needed: u32,
-    may_await_stamp: bool,
+    proposed: Proposed,
     retry_at: u64,
-    power_lost: bool,
-    /// The value of `power_lost` that [`Effect::Attached`] reported; `None` before the volume is served.
-    reported_loss: Option<bool>,
-    /// Number of regions that need a resync before their next use. The stable version advances only while this is zero.
-    unsettled: u64,
     counts: Counts,
 }
 
@@ -171,7 +144,6 @@ impl Mirror {
             ..limits
         };
         let mut mirror = Mirror {
-            crc: crate::checksum::Crc::U,
             config: VolumeConfig {
                 chunks: Placement::default(),
                 code: crate::config::Code::default(),
@@ -180,7 +152,7 @@ impl Mirror {
             limits,
             phase: Phase::New,
             now: 0,
-            started: 0,
+            attachment: Attachment::default(),
             disks: Disks::default(),
             chunks: Chunks::default(),
             agenda: Agenda::default(),
@@ -192,27 +164,17 @@ impl Mirror {
             writes: WriteOrder::default(),
             versions: Versions::new(config.generation),
             timeouts: Timeouts::default(),
-            leased: true,
-            confirms: 0,
-            last_read: (u32::MAX, 0, 0),
-            suspect_disk: None,
+            reads: Reads::default(),
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
+            stamping: Stamping::default(),
             tasks: Table::default(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
-            interrupted: Vec::new(),
+            unsettled: Unsettled::default(),
             compares: Compares::new(limits.compare_ms != 0),
-            scrub: Scrub::default(),
-            deadlines: Chore::ALL.map(|chore| match chore {
-                Chore::Scrub => Deadline::new(chore, limits.scrub_ms).staggered(config.id.0),
-                _ => Deadline::new(chore, limits.deadline_ms),
-            }),
-            due_tasks: 0,
-            granted_at: 0,
-            due_turn: 0,
-            hashing: None,
-            verifying: Verifying::default(),
+            passes: Passes::default(),
+            chores: Chores::new(config.id, &limits),
             cuts: Cuts::default(),
             epoch: Version::ZERO,
             view: View::All,
@@ -220,19 +182,10 @@ impl Mirror {
             base_holes: BaseHoles::default(),
             sweeps: SweepQueue::default(),
             young_zeros: YoungZeros::default(),
-            crowded: Vec::new(),
-            crowded_until: 0,
-            throttled_until: 0,
-            sweeps_first_until: 0,
+            crowding: Crowding::default(),
             coding: coding::Coding::default(),
-            proposed: None,
-            proposed_at: 0,
-            stamp_needed: 0,
-            may_await_stamp: false,
+            proposed: Proposed::default(),
             retry_at: 0,
-            power_lost: false,
-            reported_loss: None,
-            unsettled: 0,
             counts: Counts::default(),
         };
         mirror.take_config(config, &mut Vec::new());
@@ -276,7 +229,7 @@ impl Mirror {
     pub fn attach(&mut self, out: &mut Vec<Effect>) {
         assert_eq!(self.phase, Phase::New, "a mirror is attached once");
         self.phase = Phase::Attaching;
-        self.started = self.now;
+        self.attachment.started = self.now;
         for disk_no in 0..self.disks.len() {
             self.seal(disk_no, out);
         }
@@ -453,7 +406,10 @@ impl Mirror {
     /// Completes the detach once all requests are answered, except those to lost disks: see [`Mirror::is_quiet`].
     #[cold]
     fn drain(&mut self, out: &mut Vec<Effect>) {
-        if self.ops.iter().any(Op::waits) || self.tasks.iter().any(Task::works) || self.proposed.is_some() {
+        if self.ops.iter().any(Op::waits)
+            || self.tasks.iter().any(Task::works)
+            || self.proposed.pending.is_some()
+        {
             return;
         }
         let waiting = self

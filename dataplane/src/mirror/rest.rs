@@ -25,7 +25,7 @@ impl Mirror {
             && !self.agenda.changed
             && self.agenda.due.is_empty()
             && self.agenda.unprepared.is_empty()
-            && self.proposed.is_none()
+            && self.proposed.pending.is_none()
             && !self.has_zeros_to_tell()
             && !self.sync_idle_work()
             && self.backlog().is_none()

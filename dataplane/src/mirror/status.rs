@@ -41,12 +41,12 @@ impl Mirror {
             degraded: tally.degraded > 0 || coding.away + coding.unbuilt + coding.rows_to_build > 0,
             exposed: tally.exposed as u32 + coding.exposed,
             coding,
-            chores: self.deadlines.map(|deadline| deadline.status()),
-            hashes: self.hashing.as_ref().map(|hashing| super::HashPass {
+            chores: self.chores.deadlines.map(|deadline| deadline.status()),
+            hashes: self.passes.hashing.as_ref().map(|hashing| super::HashPass {
                 regions_left: hashing.pass.regions_left + self.unproved_groups(),
                 ..hashing.pass
             }),
-            regions_unsettled: self.unsettled,
+            regions_unsettled: self.unsettled.regions,
             regions_to_rebuild: tally.unequal + u64::from(coding.rows_to_build),
             bytes_to_rebuild: tally.extents * EXTENT as u64 + u64::from(coding.rows_to_build) * REGION as u64,
             regions_unreadable: (self.unreadable.len() + self.coding.troubled_rows()) as u64,

@@ -21,7 +21,7 @@ use scene::Scene;
 
 use super::parts::disk::FAR;
 use super::*;
-use crate::config::SlotState;
+use crate::config::{Proposal, SlotState};
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, Generation};
 use crate::memory::{Arena, Payload};
 use crate::replica::{ExtentDigest, Request};
@@ -359,7 +359,7 @@ fn a_write_that_times_out_during_replica_recovery_unsettles_its_region() {
     scene.disk_comes(1);
     scene.pass(2_100, 14_000);
     assert_eq!(scene.done, [(OpId(1), Err(OpError::TimedOut), true)]);
-    assert_ne!(scene.mirror.unsettled, 0);
+    assert_ne!(scene.mirror.unsettled.regions, 0);
 }
 
 /// A timed-out write may still land, so the comparison must wait for it.
@@ -384,7 +384,7 @@ fn a_region_is_not_compared_while_a_timed_out_write_is_in_flight() {
         scene.play();
     }
     assert!(scene.done.contains(&given_up));
-    assert_eq!((scene.digests, scene.mirror.unsettled), (0, 1));
+    assert_eq!((scene.digests, scene.mirror.unsettled.regions), (0, 1));
     for stuck in std::mem::take(&mut scene.stuck) {
         scene.mirror.replied(stuck, Reply::Done, &mut scene.out);
     }

@@ -34,6 +34,16 @@ use crate::planted::{self, Bug};
 /// Background preparation pauses while this many new replicas wait to be recorded in the control state.
 const UNRECORDED_MAX: u32 = 65_536;
 
+/// When the attach began, and what it has found out about lost writes.
+#[derive(Debug, Default)]
+pub(in crate::mirror) struct Attachment {
+    pub(in crate::mirror) started: u64,
+    /// A loss of power may have destroyed acknowledged writes.
+    pub(in crate::mirror) power_lost: bool,
+    /// The value of `power_lost` that [`Effect::Attached`] reported; `None` before the volume is served.
+    pub(in crate::mirror) reported_loss: Option<bool>,
+}
+
 impl Mirror {
     /// Starts serving once it is known which replicas are usable and whether writes were lost.
     pub(super) fn try_to_serve(&mut self, out: &mut Vec<Effect>) {
@@ -50,10 +60,10 @@ impl Mirror {
             return;
         }
         let some = |(list, _)| self.has_lost_power(list);
-        self.power_lost |= self.config.chunks.lists().any(some);
+        self.attachment.power_lost |= self.config.chunks.lists().any(some);
         let before = self.tallies();
         self.phase = Phase::Serving;
-        self.reported_loss = Some(self.power_lost);
+        self.attachment.reported_loss = Some(self.attachment.power_lost);
         // The counts of unprepared chunks change, since their replicas are trusted from now on.
         let after = self.tallies();
         let lists = &self.config.chunks;
@@ -76,7 +86,7 @@ impl Mirror {
             disk.lost_unflushed = disk.counted > 0 && (!disk.sealed || forgot);
         }
         out.push(Effect::Attached {
-            power_lost: self.power_lost,
+            power_lost: self.attachment.power_lost,
         });
         self.draw_compares();
         self.prepare_some(self.limits.prepare);
@@ -165,7 +175,7 @@ impl Mirror {
         for slot in list {
             match slot.state {
                 // The replica is trusted: otherwise the chunk would be unusual and already prepared.
-                SlotState::InSync if self.reported_loss.is_some() => tally.in_sync += 1,
+                SlotState::InSync if self.attachment.reported_loss.is_some() => tally.in_sync += 1,
                 SlotState::InSync => tally.lost += 1,
                 SlotState::Stale => tally.stale += 1,
                 SlotState::Rebuilding => {

@@ -50,7 +50,7 @@ impl Mirror {
         let forgot = there.filter(|slot| slot.used && slot.lost_unflushed);
         let mut unflushed = forgot.map(|slot| slot.last_write).max().unwrap_or(0);
         let chunk = &self.chunks[chunk_no];
-        if self.reported_loss.is_some() && !chunk.served {
+        if self.attachment.reported_loss.is_some() && !chunk.served {
             // The lost writes may be those of an earlier owner whose guest is still running.
             let mut away = chunk
                 .slots

@@ -37,7 +37,7 @@ impl Mirror {
         }
         let mut from = ChunkNo::FIRST;
         while let Some(chunk_no) = self.next_on(disk_no, from) {
-            if self.reported_loss.is_some() || !self.agenda.unprepared.contains(chunk_no) {
+            if self.attachment.reported_loss.is_some() || !self.agenda.unprepared.contains(chunk_no) {
                 self.load(chunk_no);
             }
             from = chunk_no.next();
@@ -75,7 +75,7 @@ impl Mirror {
         chunk.derive(|disk_no| self.disks[usize::from(disk_no)].sealed);
         // These are the counts that the chunk had while it was not loaded.
         let in_sync = chunk.in_sync;
-        let readable = if unprepared && self.reported_loss.is_some() {
+        let readable = if unprepared && self.attachment.reported_loss.is_some() {
             in_sync
         } else {
             chunk.readable()
@@ -225,7 +225,7 @@ impl Mirror {
                 disk.alone += if tally.in_sync > 1 { 0 } else { in_sync };
                 away |= !disk.sealed;
             }
-            if away && self.reported_loss.is_some() {
+            if away && self.attachment.reported_loss.is_some() {
                 self.load(chunk_no);
             }
         }

@@ -4,14 +4,14 @@
 //! * `attend`: the chunks with pending work, which `audit` checks. `trust`: which replicas count. `create`: new replicas.
 //! * `propose` and `follow`: the control state. `renew`: the next generation. `salvage`: chunks that have lost their newest data.
 
-mod attach;
+pub(super) mod attach;
 mod attend;
 #[cfg(debug_assertions)]
 mod audit;
 mod create;
 mod follow;
 mod load;
-mod propose;
+pub(super) mod propose;
 mod renew;
 mod salvage;
 mod trust;

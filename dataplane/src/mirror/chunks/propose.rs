@@ -16,6 +16,15 @@ const PROMOTE_MAX: usize = 64;
 /// Limit of chunks in another change.
 const CHANGE_MAX: usize = 4096;
 
+/// The last proposal.
+#[derive(Debug, Default)]
+pub(in crate::mirror) struct Proposed {
+    /// The proposal, until its outcome has arrived.
+    pub(in crate::mirror) pending: Option<Proposal>,
+    /// When it was made.
+    pub(in crate::mirror) at: u64,
+}
+
 impl Mirror {
     /// Proposes the most urgent change, for the disk with the lowest index. `Record` and `Renew` block no operation and
     /// are batched: the disk with the most chunks goes first, and only full batches are proposed while preparation
@@ -36,14 +45,14 @@ impl Mirror {
 
     #[cold]
     fn propose_next(&mut self, out: &mut Vec<Effect>) {
-        if self.proposed.is_some() || !self.is_active() {
+        if self.proposed.pending.is_some() || !self.is_active() {
             return;
         }
         let may = |change: ChangeKind| match self.phase {
             Phase::Draining => matches!(change, ChangeKind::Stale { .. } | ChangeKind::First),
             // Record new boots only after any power loss has been reported. Once they are recorded, the next owner can
             // not detect the loss. A promotion records a boot too.
-            Phase::Attaching if change == ChangeKind::Promote => !self.power_lost,
+            Phase::Attaching if change == ChangeKind::Promote => !self.attachment.power_lost,
             Phase::Attaching => change != ChangeKind::Renew,
             _ => true,
         };
@@ -132,7 +141,7 @@ impl Mirror {
             config: self.config.config,
             change,
         };
-        (self.proposed, self.proposed_at) = (Some(proposal.clone()), self.now);
+        (self.proposed.pending, self.proposed.at) = (Some(proposal.clone()), self.now);
         out.push(Effect::Propose(proposal));
     }
 
@@ -198,7 +207,7 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn outcome(&mut self, outcome: Outcome, out: &mut Vec<Effect>) {
-        let Some(proposal) = self.proposed.take() else {
+        let Some(proposal) = self.proposed.pending.take() else {
             self.counts.odd += 1;
             return;
         };

@@ -55,6 +55,7 @@ impl Mirror {
             }
             let faulty = self
                 .proposed
+                .pending
                 .as_ref()
                 .is_some_and(|proposal| match &proposal.change {
                     // The chunks of a proposal are sorted.
@@ -126,13 +127,13 @@ impl Mirror {
 
     /// Whether the attach's wait for missing replicas has timed out.
     pub(in crate::mirror) fn has_waited_for_replicas(&self) -> bool {
-        self.now.saturating_sub(self.started) >= self.limits.attach_wait_ms
+        self.now.saturating_sub(self.attachment.started) >= self.limits.attach_wait_ms
     }
 
     /// Extends a hurried wait to the next tick while a disk is being sealed. Dropping its healthy replicas would leave their chunks
     /// one fault away from a loss.
     pub(super) fn await_seals(&mut self) {
-        let waited = self.now.saturating_sub(self.started);
+        let waited = self.now.saturating_sub(self.attachment.started);
         let is_sealing = self
             .disks
             .iter()
@@ -178,16 +179,16 @@ impl Mirror {
             }
             // Report lost content like a power loss: a guest that outlived the previous owner relies on its
             // acknowledged writes.
-            self.power_lost |= slot.begins_lost;
+            self.attachment.power_lost |= slot.begins_lost;
             same &= slot.boot == disk.boot;
             (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
         let chunk = &mut self.chunks[chunk_no];
         // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
-        if power_lost && unflushed && (served || self.reported_loss == Some(false)) {
+        if power_lost && unflushed && (served || self.attachment.reported_loss == Some(false)) {
             return self.end(Phase::Failed, out);
         }
-        self.power_lost |= power_lost;
+        self.attachment.power_lost |= power_lost;
         if power_lost {
             chunk.intact = 0;
         }

@@ -339,7 +339,7 @@ impl Mirror {
             Cause::Sweep => state.sweep &= others & (job.layered | state.layered),
             Cause::Prove => {
                 state.prove &= others;
-                if let Some(hashing) = &mut self.hashing {
+                if let Some(hashing) = &mut self.passes.hashing {
                     hashing.pass.stripes += job.checked.0;
                     hashing.pass.stripes_differing += job.checked.1;
                 }

@@ -207,7 +207,7 @@ impl Mirror {
             if self.sync_queue.paced < tasks {
                 return;
             }
-            self.deadlines[chore as usize].begin();
+            self.chores.deadlines[chore as usize].begin();
         }
     }
 

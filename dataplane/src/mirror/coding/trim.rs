@@ -250,7 +250,7 @@ impl Mirror {
     fn is_freeable_soon(&self, group: Group) -> bool {
         self.has_all_columns(group)
             && !self.config.history.has_clones
-            && self.now < self.proposed_at + COMMIT_MS
+            && self.now < self.proposed.at + COMMIT_MS
     }
 
     /// The group of a chunk, if its discarded stripes can be removed.
@@ -258,7 +258,7 @@ impl Mirror {
         let group = self.config.code.columns.group(chunk_no.0)?;
         // A column whose promotion is undecided may be whole, and a clone may read a stale replica.
         let is_undecided =
-            (self.proposed.iter()).any(|proposal| matches!(proposal.change, Change::Columns(_)));
+            (self.proposed.pending.iter()).any(|proposal| matches!(proposal.change, Change::Columns(_)));
         let can = self.has_all_columns(group) && !is_undecided && !self.config.history.has_clones;
         (can && !planted::on(Bug::TrimNeedsRedundancy)).then_some(group)
     }

@@ -108,7 +108,7 @@ impl Mirror {
     /// Begins a round of flushes of all disks, unless one is in progress (`flushes`).
     pub(in crate::mirror) fn begin_round(&mut self, out: &mut Vec<Effect>) {
         if !self.flushes.has_round() {
-            let version = if self.tally.unready > 0 || self.unsettled > 0 {
+            let version = if self.tally.unready > 0 || self.unsettled.regions > 0 {
                 // One replica may have a failed write, or a write of an earlier owner, that the others lack. Only its
                 // dirty mark reveals that, and a higher stable version would clear the mark.
                 self.flushes.stable()
@@ -192,7 +192,7 @@ impl Mirror {
             && self.phase == Phase::Serving
             && self.flushes.is_idle()
             && self.tally.unready == 0
-            && self.unsettled == 0
+            && self.unsettled.regions == 0
     }
 
     /// Whether a disk has to be told that zeros are stable. It frees their slots only then, and an idle volume sends it nothing else.

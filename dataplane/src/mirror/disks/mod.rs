@@ -7,4 +7,4 @@ mod flush;
 mod lifecycle;
 mod replicas;
 mod send;
-mod stamps;
+pub(super) mod stamps;

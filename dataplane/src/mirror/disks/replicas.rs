@@ -77,7 +77,7 @@ impl Mirror {
         }
         if !again {
             found.sort();
-            if self.reported_loss.is_none() {
+            if self.attachment.reported_loss.is_none() {
                 found.ages.clone_from(&sealed.ages);
             }
             self.disks[usize::from(disk_no)].found = found;

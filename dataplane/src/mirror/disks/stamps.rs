@@ -11,6 +11,15 @@ use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::{Reply, Request};
 
+/// The stamp that requests wait for.
+#[derive(Debug, Default)]
+pub(in crate::mirror) struct Stamping {
+    /// The configuration of the stamp that a disk needs for further requests.
+    needed: u32,
+    /// Some disk may lack that stamp.
+    pub(in crate::mirror) may_wait: bool,
+}
+
 impl Mirror {
     /// Takes the stamp of the next configuration. Call this before anything follows from that.
     pub(in crate::mirror) fn follow_stamp(
@@ -29,7 +38,7 @@ impl Mirror {
             || old.code.columns != new.code.columns
             || (before.unswept, &before.branches) != (now.unswept, &now.branches)
         {
-            self.stamp_needed = new.stamp.config;
+            self.stamping.needed = new.stamp.config;
         }
         for disk_no in 0..self.disks.len() {
             self.send_stamp(disk_no, out);
@@ -41,8 +50,8 @@ impl Mirror {
         let (stamp, is_active) = (self.config.stamp, self.is_active());
         let disk = &mut self.disks[disk_no];
         let lacks = is_active && disk.sealed && disk.stamp < stamp.config;
-        disk.awaits_stamp = lacks && disk.stamp < self.stamp_needed;
-        self.may_await_stamp |= disk.awaits_stamp;
+        disk.awaits_stamp = lacks && disk.stamp < self.stamping.needed;
+        self.stamping.may_wait |= disk.awaits_stamp;
         if lacks && !disk.resealing {
             self.send(disk_no as u16, stamp.config, Purpose::Stamp, Request::Stamp, out);
         }
@@ -55,12 +64,12 @@ impl Mirror {
             Some(Reply::Done) => {
                 let disk = &mut self.disks[disk_no];
                 disk.stamp = disk.stamp.max(pending.incarnation);
-                disk.awaits_stamp &= disk.stamp < self.stamp_needed;
+                disk.awaits_stamp &= disk.stamp < self.stamping.needed;
             }
             Some(_) => self.lose_disk(disk_no),
             None => {}
         }
-        self.may_await_stamp = self.disks.iter().any(|disk| disk.awaits_stamp);
+        self.stamping.may_wait = self.disks.iter().any(|disk| disk.awaits_stamp);
         (self.agenda.changed, self.agenda.changed_in_use) = (true, true);
     }
 

@@ -59,7 +59,7 @@ impl Mirror {
     /// Whether the volume is served, and has the lease.
     #[inline]
     pub fn may_answer_directly(&self) -> bool {
-        self.leased && self.phase == Phase::Serving
+        self.reads.leased && self.phase == Phase::Serving
     }
 
     /// Notes a direct read of a block that stays in flight. It adds to the load of its disk, and keeps its chunk loaded.
@@ -93,7 +93,7 @@ impl Mirror {
     /// Has the region of a block verified, because a direct read of it from `disk` was bad. The retry goes to that disk first, so
     /// that the damage is counted as that of any other read.
     pub fn verify_block(&mut self, block: u64, disk: VolumeDisk) {
-        self.suspect_disk = Some(disk.0);
+        self.reads.suspect_disk = Some(disk.0);
         let place = self.config.geometry.piece(block, 1);
         let chunk_no = ChunkNo(place.chunk);
         self.load(chunk_no);

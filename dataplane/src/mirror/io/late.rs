@@ -56,7 +56,7 @@ impl Mirror {
             }
             let error = if !self.chunks[piece.chunk].ready {
                 OpError::TimedOut
-            } else if self.crowded.contains(&piece.place())
+            } else if self.crowding.regions.contains(&piece.place())
                 && self.waits_for_room()
                 && piece.kind != PieceKind::Read
             {

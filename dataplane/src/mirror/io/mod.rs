@@ -12,7 +12,7 @@ mod finish;
 mod late;
 mod locks;
 mod prefetch_hint;
-mod read;
+pub(super) mod read;
 mod submit;
 mod waiting;
 mod write;

@@ -6,7 +6,7 @@ use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, block_mask};
 use crate::mirror::parts::chunk::slots;
 use crate::mirror::parts::disk::FAR;
 use crate::mirror::parts::index::{ChunkNo, PieceId};
-use crate::mirror::parts::piece::{Found, PieceKind, Stage};
+use crate::mirror::parts::piece::{Found, Piece, PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError};
 use crate::planted::{self, Bug};
@@ -14,6 +14,41 @@ use crate::replica::{Reply, Request, Span};
 
 /// [`FAR`] for a large read from flash. It is one request for each extent, but far fewer device operations.
 const FAR_IF_LARGE: u32 = 160;
+
+/// A read that was sent. The next extent of its operation goes to the same disk, which can join the two.
+#[derive(Clone, Copy, Debug)]
+struct LastRead {
+    op: u32,
+    extent: u16,
+    disk: u16,
+}
+
+/// What one read leaves for the next.
+#[derive(Debug)]
+pub(in crate::mirror) struct Reads {
+    /// The lease is known to be valid, so reads need no confirmation.
+    pub(super) leased: bool,
+    /// Counts the rounds of confirmations.
+    confirms: u32,
+    last: LastRead,
+    /// The disk of a bad direct read, until the next read is sent.
+    pub(super) suspect_disk: Option<u16>,
+}
+
+impl Default for Reads {
+    fn default() -> Self {
+        Reads {
+            leased: true,
+            confirms: 0,
+            last: LastRead {
+                op: u32::MAX,
+                extent: 0,
+                disk: 0,
+            },
+            suspect_disk: None,
+        }
+    }
+}
 
 impl Mirror {
     #[inline(never)]
@@ -25,7 +60,7 @@ impl Mirror {
             return self.read_base(piece_id, out);
         }
         let (chunk_no, tried) = (self.pieces[piece_id].chunk, self.pieces[piece_id].tried);
-        let (mut candidates, suspect) = (self.sources(piece_id), self.suspect_disk.take());
+        let (mut candidates, suspect) = (self.sources(piece_id), self.reads.suspect_disk.take());
         if planted::on(Bug::ReadFromStale) {
             candidates |= self.chunks[chunk_no].reachable & !tried;
         }
@@ -41,11 +76,7 @@ impl Mirror {
             // Otherwise the piece waits for a replica, for its region, or for its timeout.
             return;
         };
-        self.last_read = (
-            self.pieces[piece_id].op,
-            self.pieces[piece_id].extent,
-            disk_of(slot),
-        );
+        self.note_read(piece_id, disk_of(slot));
         // Only missing blocks are read, since a store reads straight into this memory, even bytes that turn
         // out bad.
         let run = self.missing_run(piece_id);
@@ -81,10 +112,18 @@ impl Mirror {
         );
     }
 
+    /// Notes that a disk is asked for the blocks of a piece.
+    #[inline(always)]
+    pub(in crate::mirror) fn note_read(&mut self, piece_id: PieceId, disk: u16) {
+        let Piece { op, extent, .. } = self.pieces[piece_id];
+        self.reads.last = LastRead { op, extent, disk };
+    }
+
     /// The disk that was just asked for the extent before this piece. It can read both in one device operation.
     #[inline]
     pub(in crate::mirror) fn disk_of_run(&self, piece_id: PieceId) -> Option<u16> {
-        let (piece, (op, extent, disk)) = (&self.pieces[piece_id], self.last_read);
+        let piece = &self.pieces[piece_id];
+        let LastRead { op, extent, disk } = self.reads.last;
         let follows = piece.skip > 0 && piece.op == op && follows_in_run(extent, piece.extent);
         follows.then_some(disk)
     }
@@ -229,16 +268,16 @@ impl Mirror {
             self.zero_runs(piece_id, absent, out);
         }
         let skips = planted::on(Bug::BaseAnswerUnconfirmed) && self.pieces[piece_id].level > 0;
-        if self.leased || planted::on(Bug::ReadUnconfirmed) || skips {
+        if self.reads.leased || planted::on(Bug::ReadUnconfirmed) || skips {
             return self.finish(piece_id, None, out);
         }
         // A newer owner may have sealed a replica before this read completed. Before it writes, a newer owner seals at
         // least one replica that is required here, so asking all of them after the read detects it.
         let chunk = &self.chunks[chunk_no];
         let required = chunk.in_sync | chunk.pending;
-        self.confirms = self.confirms.wrapping_add(1);
+        self.reads.confirms = self.reads.confirms.wrapping_add(1);
         let piece = &mut self.pieces[piece_id];
-        (piece.stage, piece.need, piece.turn) = (Stage::Confirming, required, self.confirms);
+        (piece.stage, piece.need, piece.turn) = (Stage::Confirming, required, self.reads.confirms);
         self.confirm(piece_id, out);
     }
 
@@ -304,7 +343,7 @@ impl Mirror {
 
     /// Sets whether the lease is known to be valid, in which case one replica suffices for a read. Initially true.
     pub fn set_leased(&mut self, leased: bool, out: &mut Vec<Effect>) {
-        self.leased = leased;
+        self.reads.leased = leased;
         if leased {
             for piece_id in self.pieces.ids() {
                 let piece = &self.pieces[piece_id];
@@ -319,7 +358,7 @@ impl Mirror {
 
     #[cfg(test)]
     pub(crate) fn leased(&self) -> bool {
-        self.leased
+        self.reads.leased
     }
 
     /// The first run of blocks that a read still lacks.

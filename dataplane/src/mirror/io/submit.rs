@@ -91,7 +91,7 @@ impl Mirror {
     /// Sets the kind of the checksums that [`Mirror::submit`] gets from now on. A node keeps the default, CRC-32U. The simulators
     /// also write CRC-32C, because old disks have such blocks, which the mirror must read, compare and repair.
     pub fn use_crc(&mut self, crc: crate::checksum::Crc) {
-        self.crc = crc;
+        self.ops.crc = crc;
     }
 
     /// Splits further pieces off the operation, until `WINDOW` are in flight.
@@ -159,7 +159,7 @@ impl Mirror {
         if kind == PieceKind::Write {
             let (at, n) = (usize::from(place.first), usize::from(place.count));
             copy_crcs(&mut piece.crcs[at..at + n], &crcs[from..from + n]);
-            piece.crc = self.crc;
+            piece.crc = self.ops.crc;
         }
         self.enter(piece_id);
     }

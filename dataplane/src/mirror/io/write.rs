@@ -116,7 +116,7 @@ impl Mirror {
             piece.need &= !lost;
         }
         if piece.need == 0 && required != 0 {
-            if !self.may_await_stamp || !self.write_awaits_stamp(piece_id) {
+            if !self.stamping.may_wait || !self.write_awaits_stamp(piece_id) {
                 self.written(piece_id, out);
             }
             return;

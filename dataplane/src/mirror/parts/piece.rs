@@ -264,10 +264,22 @@ impl Default for Op {
 }
 
 /// The operations, indexed by id. The table grows with the peak number of concurrent operations.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Ops {
     list: Vec<Op>,
     live: u32,
+    /// The kind of the checksums of new writes.
+    pub(crate) crc: Crc,
+}
+
+impl Default for Ops {
+    fn default() -> Self {
+        Ops {
+            list: Vec::new(),
+            live: 0,
+            crc: Crc::U,
+        }
+    }
 }
 
 impl Ops {

@@ -1,14 +1,40 @@
 //! Keeps the deadlines of background work (`deadline`). Regions that are due need no allowance, only the tasks that the driver grants
 //! for them. The chores take turns at these, so one that is behind does not stop the others.
 
-use crate::mirror::parts::deadline::Remaining;
+use crate::ids::VolumeId;
+use crate::mirror::parts::deadline::{Deadline, Remaining};
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Work;
-use crate::mirror::{Backlog, Chore, Effect, Mirror, Phase};
+use crate::mirror::{Backlog, Chore, Effect, Limits, Mirror, Phase};
 
 /// Needed merges keep one task of a grant for so long, since a merge that a replica without room has failed must follow at once.
 /// After that the volume waits for its turn, like all others.
 const KEPT_MS: u64 = 1_000;
+
+/// The deadline of each chore, and the driver's last grant for the regions that are due.
+#[derive(Debug)]
+pub(in crate::mirror) struct Chores {
+    pub(in crate::mirror) deadlines: [Deadline; Chore::ALL.len()],
+    /// Due regions begin while there are fewer background tasks than this.
+    pub(in crate::mirror) due_tasks: u16,
+    granted_at: u64,
+    /// The index of the chore that had the last turn at the grant.
+    turn: usize,
+}
+
+impl Chores {
+    pub(in crate::mirror) fn new(volume: VolumeId, limits: &Limits) -> Self {
+        Chores {
+            deadlines: Chore::ALL.map(|chore| match chore {
+                Chore::Scrub => Deadline::new(chore, limits.scrub_ms).staggered(volume.0),
+                _ => Deadline::new(chore, limits.deadline_ms),
+            }),
+            due_tasks: 0,
+            granted_at: 0,
+            turn: 0,
+        }
+    }
+}
 
 impl Mirror {
     fn is_rebuilding(&self) -> bool {
@@ -21,8 +47,8 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn tick_deadlines(&mut self) {
-        let keeps_task = self.needs_merges() && self.now < self.granted_at + KEPT_MS;
-        self.due_tasks = self.due_tasks.min(keeps_task.into());
+        let keeps_task = self.needs_merges() && self.now < self.chores.granted_at + KEPT_MS;
+        self.chores.due_tasks = self.chores.due_tasks.min(keeps_task.into());
         if self.phase != Phase::Serving {
             return;
         }
@@ -45,14 +71,14 @@ impl Mirror {
                 tasks: least.max(tasks + coded.tasks),
                 is_blocked: is_blocked || coded.is_blocked || self.tally.unavailable > 0,
             };
-            self.deadlines[chore as usize].tick(self.now, remaining);
+            self.chores.deadlines[chore as usize].tick(self.now, remaining);
         }
     }
 
     fn is_due(&self, chore: Chore) -> bool {
         // A rebuilding replica without room also fails the merges of its chunk. These must follow at once, before the next attempt.
         let is_needed = chore == Chore::Merge && self.needs_merges() && self.sweeps.is_waiting();
-        (is_needed || self.deadlines[chore as usize].is_due())
+        (is_needed || self.chores.deadlines[chore as usize].is_due())
             && self.phase == Phase::Serving
             && match chore {
                 Chore::Rebuild => self.is_rebuilding(),
@@ -78,19 +104,19 @@ impl Mirror {
 
     /// Grants so many further tasks for due regions, until the next tick.
     pub fn catch_up(&mut self, tasks: u16, out: &mut Vec<Effect>) {
-        (self.due_tasks, self.granted_at) = (self.background_tasks() + tasks, self.now);
+        (self.chores.due_tasks, self.chores.granted_at) = (self.background_tasks() + tasks, self.now);
         self.sync_queue.tasks_due = true;
         self.pump(out);
     }
 
     pub(in crate::mirror) fn may_catch_up(&self, chore: Chore) -> bool {
-        self.due_tasks > 0 && self.is_due(chore) && self.background_tasks() < self.due_tasks
+        self.chores.due_tasks > 0 && self.is_due(chore) && self.background_tasks() < self.chores.due_tasks
     }
 
     pub(super) fn pick_due(&mut self) -> Option<(ChunkNo, u8, Work)> {
         for _ in Chore::ALL {
-            self.due_turn = (self.due_turn + 1) % Chore::ALL.len();
-            let picked = match Chore::ALL[self.due_turn] {
+            self.chores.turn = (self.chores.turn + 1) % Chore::ALL.len();
+            let picked = match Chore::ALL[self.chores.turn] {
                 chore if !self.may_catch_up(chore) => None,
                 Chore::Rebuild => self.pick_rebuild(),
                 Chore::Merge => self.pick_to_sweep(),
@@ -112,6 +138,6 @@ impl Mirror {
             Work::Code(_) => Chore::Code,
             Work::Resync | Work::Map | Work::Hash | Work::Verify => return,
         };
-        self.deadlines[chore as usize].begin();
+        self.chores.deadlines[chore as usize].begin();
     }
 }

@@ -21,7 +21,7 @@ impl Mirror {
 
     /// Whether rebuilds copy gently now. One that is late does not.
     pub(in crate::mirror) fn is_gentle(&self) -> bool {
-        self.sync_queue.is_gentle && !self.deadlines[Chore::Rebuild as usize].status().is_hurried
+        self.sync_queue.is_gentle && !self.chores.deadlines[Chore::Rebuild as usize].status().is_hurried
     }
 
     /// Begins to copy the next planned extent, or all of them.

@@ -45,7 +45,7 @@ fn lack_the_same<'a>(
 impl Mirror {
     /// Begins the pass with this number, unless it has begun. Any other pass ends. Its result is in the status.
     pub fn hash_replicas(&mut self, number: Option<u32>, out: &mut Vec<Effect>) {
-        if self.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
+        if self.passes.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
             return;
         }
         for task in self.tasks.iter_mut() {
@@ -57,7 +57,7 @@ impl Mirror {
         }
         self.prove_stripes(number.is_some());
         let regions = self.regions();
-        self.hashing = number.map(|number| Hashing {
+        self.passes.hashing = number.map(|number| Hashing {
             pass: HashPass {
                 number,
                 regions_left: regions,
@@ -71,16 +71,16 @@ impl Mirror {
 
     pub(super) fn pick_to_hash(&mut self) -> Option<(ChunkNo, u8, Work)> {
         // Replicas may differ in records that a sweep was about to remove.
-        let next = self.hashing.as_ref()?.walk.next();
+        let next = self.passes.hashing.as_ref()?.walk.next();
         let (chunk_no, region) = self.if_whole(next.filter(|_| !self.sweeps.has_work())?)?;
-        self.hashing.as_mut()?.walk.advance();
+        self.passes.hashing.as_mut()?.walk.advance();
         Some((chunk_no, region, Work::Hash))
     }
 
     /// Queues the region of a task that has failed, if that was to hash it.
     pub(super) fn hash_again(&mut self, task_id: TaskId) {
         let task = &self.tasks[task_id];
-        if let (Work::Hash, Some(hashing)) = (task.work, &mut self.hashing) {
+        if let (Work::Hash, Some(hashing)) = (task.work, &mut self.passes.hashing) {
             hashing.walk.repeat(task.region_in_volume());
         }
     }
@@ -164,7 +164,7 @@ impl Mirror {
         task.surprised |= bad != 0;
         let bytes = u64::from((!empty).count_ones()) * BLOCK as u64;
         self.spend(task_id, bytes);
-        if let Some(hashing) = &mut self.hashing {
+        if let Some(hashing) = &mut self.passes.hashing {
             hashing.pass.bytes += bytes;
         }
     }
@@ -175,7 +175,7 @@ impl Mirror {
         let first = task.hashes[task.members.trailing_zeros() as usize];
         let differs = task.differs || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first);
         task.stage = Stage::Idle;
-        if let Some(Hashing { pass, .. }) = &mut self.hashing {
+        if let Some(Hashing { pass, .. }) = &mut self.passes.hashing {
             pass.regions_left -= 1;
             xor(&mut pass.hash, &first);
             if differs {

@@ -49,7 +49,7 @@ impl Mirror {
     /// Marks regions as unsettled. The stable version does not advance until they are resynced.
     pub(in crate::mirror) fn add_unsettled(&mut self, chunk_no: ChunkNo, regions: u64) {
         let chunk = &mut self.chunks[chunk_no];
-        self.unsettled += u64::from((regions & !chunk.unsettled).count_ones());
+        self.unsettled.regions += u64::from((regions & !chunk.unsettled).count_ones());
         chunk.unsettled |= regions;
         if regions != 0 {
             self.flushes.keep_stable();
@@ -96,7 +96,11 @@ impl Mirror {
     /// The most urgent work that waits for an allowance.
     #[inline]
     pub fn backlog(&self) -> Option<Backlog> {
-        let hashes = self.hashing.as_ref().and_then(|hashing| hashing.walk.next());
+        let hashes = self
+            .passes
+            .hashing
+            .as_ref()
+            .and_then(|hashing| hashing.walk.next());
         let checks =
             (hashes.map(|_| Backlog::Hashing)).or_else(|| self.next_to_verify().map(|_| Backlog::Verifying));
         let mirrors = self

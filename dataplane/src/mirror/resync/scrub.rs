@@ -63,7 +63,7 @@ impl Mirror {
     pub(in crate::mirror) fn scrub_due(&self) -> u64 {
         match self.limits.scrub_ms {
             0 => u64::MAX,
-            _ => self.deadlines[Chore::Scrub as usize].due_ms(),
+            _ => self.chores.deadlines[Chore::Scrub as usize].due_ms(),
         }
     }
 
@@ -76,20 +76,20 @@ impl Mirror {
     pub(super) fn regions_to_scrub(&self) -> u64 {
         match self.limits.scrub_ms {
             0 => 0,
-            _ => self.regions() - self.scrub.taken,
+            _ => self.regions() - self.passes.scrub.taken,
         }
     }
 
     /// Queues the next region, and returns it if it can begin now.
     pub(super) fn pick_to_scrub(&mut self) -> Option<(ChunkNo, u8, Work)> {
         let regions = self.regions();
-        let deadline = &mut self.deadlines[Chore::Scrub as usize];
+        let deadline = &mut self.chores.deadlines[Chore::Scrub as usize];
         deadline.begin();
-        self.scrub.taken = (self.scrub.taken + 1) % regions;
-        if self.scrub.taken == 0 {
+        self.passes.scrub.taken = (self.passes.scrub.taken + 1) % regions;
+        if self.passes.scrub.taken == 0 {
             deadline.tick(self.now, Remaining::default());
         }
-        let next = self.scrub.advance(regions);
+        let next = self.passes.scrub.advance(regions);
         self.scrub_region(next);
         let (chunk_no, region) = split(next);
         let is_free = self.chunks[chunk_no].busy() >> region & 1 == 0;
@@ -98,8 +98,8 @@ impl Mirror {
 
     /// Chooses the region that is verified first.
     pub(in crate::mirror) fn begin_scrub(&mut self) {
-        if !self.scrub.has_begun() && self.phase == Phase::Serving && self.regions() > 0 {
-            self.scrub.begin(self.draw(self.regions()));
+        if !self.passes.scrub.has_begun() && self.phase == Phase::Serving && self.regions() > 0 {
+            self.passes.scrub.begin(self.draw(self.regions()));
         }
     }
 
@@ -107,7 +107,7 @@ impl Mirror {
         let place = split(region);
         self.load(place.0);
         self.scrub_stripes(place);
-        let turn = region + self.scrub.rounds() + u64::from(self.config.generation.0);
+        let turn = region + self.passes.scrub.rounds() + u64::from(self.config.generation.0);
         match turn.is_multiple_of(THOROUGH_ONE_IN) {
             true => self.check_bytes(place),
             false => self.check_region(place),

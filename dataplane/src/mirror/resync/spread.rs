@@ -77,7 +77,7 @@ impl Mirror {
 
     pub(in crate::mirror) fn begin_choice<T>(&mut self) -> Choice<T> {
         self.count_tasks();
-        let tasks = self.sync_queue.allowance.tasks.max(self.due_tasks);
+        let tasks = self.sync_queue.allowance.tasks.max(self.chores.due_tasks);
         Choice {
             window: tasks.div_ceil(self.disks.len() as u16).max(1),
             looks: 0,

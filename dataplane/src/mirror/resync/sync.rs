@@ -51,7 +51,9 @@ impl Mirror {
             self.start_mends(out);
         }
         let busy = self.tasks.iter().filter(|task| task.works()).count();
-        for _ in busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks) + self.due_tasks) {
+        for _ in
+            busy..usize::from(self.limits.sync.max(self.sync_queue.allowance.tasks) + self.chores.due_tasks)
+        {
             let Some((chunk_no, region, work)) = self.pick() else {
                 return self.free_task_memory();
             };
@@ -462,10 +464,12 @@ impl Mirror {
         let given_up = self.tasks[task_id].given_up != 0;
         let chunk = &mut self.chunks[chunk_no];
         chunk.given_up = chunk.given_up & !bit | u64::from(given_up) << region;
-        self.unsettled -= u64::from(chunk.unsettled & bit != 0);
+        self.unsettled.regions -= u64::from(chunk.unsettled & bit != 0);
         chunk.unsettled &= !bit;
         chunk.intact |= bit;
-        self.interrupted.retain(|write| write.place != (chunk_no, region));
+        self.unsettled
+            .interrupted
+            .retain(|write| write.place != (chunk_no, region));
         // A verification may have been asked for since the region was picked.
         chunk.check &= !(u64::from(verified) << region);
         chunk.shortcut.flawed &= !(u64::from(chunk.active != 0) << region);

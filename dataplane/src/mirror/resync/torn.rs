@@ -10,7 +10,7 @@ use crate::replica::ExtentDigest;
 
 /// A write that was sent and not acknowledged.
 #[derive(Debug)]
-pub(in crate::mirror) struct Interrupted {
+pub(super) struct Interrupted {
     /// Its chunk and region.
     pub(in crate::mirror) place: (ChunkNo, u8),
     /// The index of its extent in the region.
@@ -24,7 +24,7 @@ impl Mirror {
     pub(in crate::mirror) fn interrupt_write(&mut self, piece_id: PieceId) {
         let piece = &self.pieces[piece_id];
         let place @ (chunk_no, region) = piece.place();
-        self.interrupted.push(Interrupted {
+        self.unsettled.interrupted.push(Interrupted {
             place,
             extent: usize::from(piece.extent) % EXTENTS_PER_REGION,
             blocks: block_mask(piece.first, piece.count),
@@ -42,7 +42,12 @@ impl Mirror {
             return;
         }
         let mut torn: [BlockMask; EXTENTS_PER_REGION] = Default::default();
-        for write in self.interrupted.iter().filter(|write| write.place == place) {
+        for write in self
+            .unsettled
+            .interrupted
+            .iter()
+            .filter(|write| write.place == place)
+        {
             torn[write.extent] |= write.blocks;
         }
         for (extent, torn) in extents.iter_mut().zip(torn) {

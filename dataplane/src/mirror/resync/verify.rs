@@ -17,7 +17,7 @@ use crate::mirror::{Effect, Mirror};
 const DIVERGENCES_MAX: usize = EXTENTS_PER_REGION * BLOCKS_PER_EXTENT;
 
 #[derive(Debug, Default)]
-pub(in crate::mirror) struct Verifying {
+pub(super) struct Verifying {
     pass: u32,
     walk: Option<Walk>,
     divergences: Vec<Divergence>,
@@ -34,8 +34,8 @@ fn region_of(place: BlockPlace) -> (ChunkNo, u8) {
 impl Mirror {
     /// Begins the pass with this number at a region of the volume, unless it has begun. An earlier pass ends.
     pub fn verify(&mut self, pass: u32, from: u64, out: &mut Vec<Effect>) {
-        if std::mem::replace(&mut self.verifying.pass, pass) != pass {
-            self.verifying.walk = Some(Walk::new(from..self.regions()));
+        if std::mem::replace(&mut self.passes.verifying.pass, pass) != pass {
+            self.passes.verifying.walk = Some(Walk::new(from..self.regions()));
             if from < self.regions() {
                 self.prove_stripes(true);
             }
@@ -48,39 +48,42 @@ impl Mirror {
     pub fn verification(&self) -> Verification {
         let working = || self.tasks.iter().filter(|task| task.works());
         let regions = working().filter(|task| task.work == Work::Verify);
-        let lowest = self.verifying.walk.as_ref().and_then(Walk::lowest);
+        let lowest = self.passes.verifying.walk.as_ref().and_then(Walk::lowest);
         // The pass stays at its last region until the parity is proved too.
         let stripes =
-            (self.verifying.walk.is_some() && self.unproved_groups() > 0).then(|| self.regions() - 1);
+            (self.passes.verifying.walk.is_some() && self.unproved_groups() > 0).then(|| self.regions() - 1);
         let taken: usize = working().map(|task| task.corrections.len()).sum();
         Verification {
-            pass: self.verifying.pass,
+            pass: self.passes.verifying.pass,
             next: regions
                 .map(Task::region_in_volume)
                 .chain(lowest)
                 .chain(stripes)
                 .min(),
-            corrections_left: (self.verifying.corrections.len() + taken) as u64,
-            corrected: self.verifying.corrected,
+            corrections_left: (self.passes.verifying.corrections.len() + taken) as u64,
+            corrected: self.passes.verifying.corrected,
         }
     }
 
     /// The divergences that wait for [`Mirror::correct`]. The pass waits with them.
     pub fn divergences(&self) -> &[Divergence] {
-        &self.verifying.divergences
+        &self.passes.verifying.divergences
     }
 
     /// Puts the chosen copies on all replicas.
     pub fn correct(&mut self, corrections: Vec<Correction>, out: &mut Vec<Effect>) {
         for correction in corrections {
             let Divergence { place, copies } = &correction.divergence;
-            self.verifying.divergences.retain(|noted| noted.place != *place);
+            self.passes
+                .verifying
+                .divergences
+                .retain(|noted| noted.place != *place);
             let exists =
                 (place.chunk as usize) < self.chunks.len() && u64::from(place.block) < CHUNK / BLOCK as u64;
             if exists && correction.kept < copies.len() && self.is_active() {
                 self.load(ChunkNo(place.chunk));
                 self.check_bytes(region_of(*place));
-                self.verifying.corrections.push(correction);
+                self.passes.verifying.corrections.push(correction);
             }
         }
         self.agenda.changed = true;
@@ -96,19 +99,19 @@ impl Mirror {
     /// The next region of the pass, unless the pass waits.
     #[inline]
     pub(super) fn next_to_verify(&self) -> Option<u64> {
-        let next = self.verifying.walk.as_ref()?.next();
-        next.filter(|_| self.tally.degraded == 0 && self.verifying.divergences.is_empty())
+        let next = self.passes.verifying.walk.as_ref()?.next();
+        next.filter(|_| self.tally.degraded == 0 && self.passes.verifying.divergences.is_empty())
     }
 
     pub(super) fn pick_to_verify(&mut self) -> Option<(ChunkNo, u8, Work)> {
         let (chunk_no, region) = self.if_whole(self.next_to_verify()?)?;
-        self.verifying.walk.as_mut()?.advance();
+        self.passes.verifying.walk.as_mut()?.advance();
         Some((chunk_no, region, Work::Verify))
     }
 
     /// Decides whether a new task compares all bytes, and gives it the corrections of its region.
     pub(super) fn begin_verifying(&mut self, task_id: TaskId) {
-        let (task, verifying) = (&mut self.tasks[task_id], &mut self.verifying);
+        let (task, verifying) = (&mut self.tasks[task_id], &mut self.passes.verifying);
         let chunk = &mut self.chunks[task.chunk];
         let lowest = verifying.walk.as_ref().and_then(Walk::lowest);
         let is_unverified = lowest.is_some_and(|lowest| lowest <= task.region_in_volume());
@@ -130,7 +133,7 @@ impl Mirror {
 
     /// Queues again what a task that has stopped working leaves undone.
     pub(super) fn end_verifying(&mut self, task_id: TaskId, is_done: bool) {
-        let (task, verifying) = (&mut self.tasks[task_id], &mut self.verifying);
+        let (task, verifying) = (&mut self.tasks[task_id], &mut self.passes.verifying);
         let corrections = std::mem::take(&mut task.corrections);
         if let (Work::Verify, Some(walk)) = (task.work, &mut verifying.walk)
             && (!is_done || task.has_overflowed)
@@ -152,7 +155,7 @@ impl Mirror {
             divergences,
             corrections,
             ..
-        } = &mut self.verifying;
+        } = &mut self.passes.verifying;
         let ordered = corrections.iter().map(|correction| &correction.divergence);
         if (divergences.iter().chain(ordered)).any(|known| known.place == divergence.place) {
             return;

@@ -130,7 +130,7 @@ impl Mirror {
             piece.extent,
             View::Base(base.epochs),
         );
-        self.last_read = (self.pieces[piece_id].op, extent, disk);
+        self.note_read(piece_id, disk);
         self.ask_beneath(piece_id, slot, |mirror, purpose, (first, count, data)| {
             let span = Span {
                 chunk,

@@ -135,7 +135,7 @@ impl Mirror {
         while let Some(&cut) = self.cuts.awaited.first() {
             let is_written =
                 self.writes.oldest(&self.pieces).is_none_or(|oldest| oldest > cut) && self.horizon() >= cut;
-            let is_equal = self.tally.unready == 0 && self.unsettled == 0;
+            let is_equal = self.tally.unready == 0 && self.unsettled.regions == 0;
             if self.flushes.stable() < cut && is_written && is_equal && !self.flushes.has_round() {
                 self.begin_round(out);
                 self.flush_progress(out);

@@ -9,6 +9,6 @@ mod bases;
 pub(super) mod cut;
 mod discard;
 mod merge;
-mod room;
+pub(super) mod room;
 mod sweep;
 pub(super) mod young_zeros;

@@ -5,19 +5,32 @@
 //! driver that repeats them (`late`).
 
 use crate::mirror::Mirror;
-use crate::mirror::parts::index::PieceId;
+use crate::mirror::parts::index::{ChunkNo, PieceId};
 
 /// For so long after a replica has found no room, sweeps come before rebuilds.
 const SWEEPS_FIRST_MS: u64 = 10_000;
 
+/// The writes that wait for room, and the work that goes first meanwhile.
+#[derive(Debug, Default)]
+pub(in crate::mirror) struct Crowding {
+    /// Writes wait in these regions.
+    pub(in crate::mirror) regions: Vec<(ChunkNo, u8)>,
+    /// That counts as a lack of space until this time.
+    pub(in crate::mirror) until: u64,
+    /// Writes count as waiting for the coding until this time.
+    throttled_until: u64,
+    /// Sweeps come before rebuilds until this time.
+    sweeps_first_until: u64,
+}
+
 impl Mirror {
     /// Notes that a replica has found no room. Rebuilds that fail again and again must not starve the sweep that lets them fit.
     pub(in crate::mirror) fn prefer_sweeps(&mut self) {
-        self.sweeps_first_until = self.now + SWEEPS_FIRST_MS;
+        self.crowding.sweeps_first_until = self.now + SWEEPS_FIRST_MS;
     }
 
     pub(in crate::mirror) fn prefers_sweeps(&self) -> bool {
-        self.now < self.sweeps_first_until
+        self.now < self.crowding.sweeps_first_until
     }
 
     /// Whether room may become free without an operator.
@@ -30,24 +43,24 @@ impl Mirror {
 
     /// Whether a write has found no room within the last second.
     pub fn waits_for_room(&self) -> bool {
-        self.now < self.crowded_until
+        self.now < self.crowding.until
     }
 
     /// Whether writes have lately waited for the coding to free space.
     pub fn waits_for_coding(&self) -> bool {
-        self.now < self.throttled_until
+        self.now < self.crowding.throttled_until
     }
 
     /// Requeues a write until the coding has caught up.
     pub(in crate::mirror) fn wait_for_coding(&mut self, piece_id: PieceId) {
-        self.throttled_until = self.now + 1_000;
+        self.crowding.throttled_until = self.now + 1_000;
         self.requeue_write(piece_id);
     }
 
     /// Requeues a write that no replica has, to be tried again at the next tick.
     #[cold]
     pub(in crate::mirror) fn wait_for_room(&mut self, piece_id: PieceId) {
-        self.crowded_until = self.now + 1_000;
+        self.crowding.until = self.now + 1_000;
         self.requeue_write(piece_id);
     }
 
@@ -58,17 +71,17 @@ impl Mirror {
         let place = piece.place();
         self.writes.remove(&mut self.pieces, piece_id);
         self.step_back(piece_id);
-        if !self.crowded.contains(&place) {
-            self.crowded.push(place);
+        if !self.crowding.regions.contains(&place) {
+            self.crowding.regions.push(place);
         }
     }
 
     pub(in crate::mirror) fn retry_crowded(&mut self) {
         if self.coding.is_on && self.config.history.has_base {
             // Only the first discards find room for their probes, so those that have waited longest go first.
-            self.crowded.reverse();
+            self.crowding.regions.reverse();
         }
-        while let Some((chunk_no, region)) = self.crowded.pop() {
+        while let Some((chunk_no, region)) = self.crowding.regions.pop() {
             self.load(chunk_no);
             self.recheck_region(chunk_no, region);
         }

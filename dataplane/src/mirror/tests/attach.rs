@@ -110,7 +110,7 @@ fn a_power_loss_is_reported_at_attach() {
             .for_each(|&disk: &u128| scene.power_losses[disk as usize - 1] += 1);
         [1, 2, 3].iter().for_each(|&disk| scene.disk_comes(disk));
         assert_eq!(scene.mirror.phase(), Phase::Serving);
-        assert_eq!(scene.mirror.reported_loss, Some(lost.len() == 2));
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(lost.len() == 2));
     }
 }
 
@@ -160,7 +160,7 @@ fn no_replica_is_promoted_before_a_power_loss_is_reported() {
         assert_eq!(state(&scene), expected);
         scene.disk_comes(3);
         scene.pass(5_100, 7_000);
-        assert_eq!(scene.mirror.reported_loss, Some(power_lost));
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(power_lost));
         assert_eq!(state(&scene), SlotState::InSync);
     }
 }
@@ -195,7 +195,7 @@ fn the_volume_fails_if_the_only_disk_with_its_unflushed_writes_is_dropped() {
         }
         scene.pass(0, 3_000);
         assert_eq!(scene.mirror.phase(), Phase::Serving);
-        assert_eq!(scene.mirror.reported_loss, Some(false));
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(false));
         scene.commit(&Change::MarkStale {
             disk: DiskUuid(2),
             chunks: (0..8).collect(),

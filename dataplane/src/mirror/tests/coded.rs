@@ -302,9 +302,9 @@ fn a_repeated_resync_flushes_although_it_has_nothing_to_copy() {
     scene.flushes_lost.push(VolumeDisk(1));
     scene.mirror.unsettle(ChunkNo(0), 0);
     scene.pass(4_100, 4_500);
-    assert_eq!(scene.mirror.unsettled, 1);
+    assert_eq!(scene.mirror.unsettled.regions, 1);
     answer_stuck(&mut scene, || Reply::Done);
-    assert_eq!(scene.mirror.unsettled, 0);
+    assert_eq!(scene.mirror.unsettled.regions, 0);
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn a_lift_that_one_replica_refuses_unsettles_its_region() {
         let mut scene = Scene::striped(None, HomeState::Whole);
         scene.no_room.push(VolumeDisk(1));
         scene.pass(100, 1_000);
-        scene.mirror.unsettled > 0
+        scene.mirror.unsettled.regions > 0
     });
 }
 

@@ -4,6 +4,7 @@ use super::*;
 use crate::code::Scheme;
 use crate::columns::HomeState;
 use crate::config::Change;
+use crate::mirror::parts::deadline::Deadline;
 
 const LIMIT_MS: u64 = 140_000;
 
@@ -71,7 +72,7 @@ fn a_column_is_built_by_its_deadline() {
     let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt);
     // A comparison would build the column too.
     scene.mirror.limits.compare_ms = 1_000 * LIMIT_MS;
-    scene.mirror.deadlines = Chore::ALL.map(|chore| Deadline::new(chore, LIMIT_MS));
+    scene.mirror.chores.deadlines = Chore::ALL.map(|chore| Deadline::new(chore, LIMIT_MS));
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     scene.keep_deadlines(LIMIT_MS / 4, 1);
     assert!(scene.chore(Chore::Rebuild).regions > 0 && scene.proposed.is_empty());
@@ -119,11 +120,11 @@ fn a_resting_volume_wakes_for_its_scrub_and_is_not_behind() {
 fn needed_merges_keep_a_task_only_shortly_after_a_grant() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.keep_deadlines(1_000, 0);
-    scene.mirror.crowded_until = u64::MAX;
+    scene.mirror.crowding.until = u64::MAX;
     scene.mirror.catch_up(3, &mut scene.out);
     let granted = scene.mirror.now;
     for (after, tasks) in [(100, 1), (900, 1), (1_000, 0)] {
         scene.mirror.tick(granted + after, &mut scene.out);
-        assert_eq!(scene.mirror.due_tasks, tasks, "{after}");
+        assert_eq!(scene.mirror.chores.due_tasks, tasks, "{after}");
     }
 }

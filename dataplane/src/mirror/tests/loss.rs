@@ -146,7 +146,7 @@ fn no_power_loss_is_reported_if_a_replica_under_promotion_has_the_data() {
     scene.disk_comes(3);
     scene.pass(4_600, 6_000);
     assert_eq!(scene.mirror.phase(), Phase::Serving);
-    assert!(!scene.mirror.power_lost);
+    assert!(!scene.mirror.attachment.power_lost);
 }
 
 /// If operations wait for a region, its resync skips a rebuilding replica to which it cannot be copied at the moment.
@@ -613,7 +613,7 @@ fn a_new_owner_reports_a_given_up_chunk_as_a_power_loss() {
     scene.play();
     scene.pass(0, 1_000);
     assert_eq!(scene.mirror.phase(), Phase::Serving);
-    assert!(scene.mirror.power_lost);
+    assert!(scene.mirror.attachment.power_lost);
 }
 
 /// Another owner may have written to the replacement replicas since the read.

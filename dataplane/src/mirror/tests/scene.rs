@@ -1,7 +1,7 @@
 //! The test fixture: a mirror with a driver that simulates its disks and the control state.
 
 use super::super::*;
-use crate::config::{Change, Slot, SlotState};
+use crate::config::{Change, Proposal, Slot, SlotState};
 use crate::geometry::Geometry;
 use crate::ids::{BLOCK, BootId, CHUNK, ChunkKey, Generation, LayerId, PowerId, VolumeId};
 use crate::memory::{Arena, Payload};

@@ -100,7 +100,7 @@ fn due_work_uses_up_no_rate_of_more_urgent_work() {
             Rebuild => waiting(&[1, 2, 3], backlog),
             _ => waiting(&[1, 2], backlog),
         });
-        scenes[0].mirror.crowded_until = if is_crowded { u64::MAX } else { 0 };
+        scenes[0].mirror.crowding.until = if is_crowded { u64::MAX } else { 0 };
         let mut shares = Shares::new();
         tick(&mut shares, &mut scenes, 0);
         // The first volume has the allowance, so all that the second copies was due.
