@@ -14,6 +14,7 @@ mod room;
 mod salvage;
 mod scene;
 mod shares;
+mod stages;
 mod stamps;
 mod summary;
 
@@ -622,13 +623,4 @@ fn rot_at_rest_is_found_and_repaired_by_the_scrub_alone() {
         assert!((62..=66).contains(&status.regions_verified), "{status:?}");
         assert_eq!(scene.done, [(OpId(0), Ok(()), true)]);
     }
-}
-
-#[test]
-#[should_panic(expected = "steps back holds blocks")]
-fn step_back_panics_for_a_waiting_piece() {
-    let (mut conflicts, mut pieces) = (Conflicts::default(), Slab::<PieceId, Piece>::default());
-    let p = pieces.take();
-    conflicts.enter(&mut pieces, p, true);
-    conflicts.step_back(&mut pieces, p);
 }

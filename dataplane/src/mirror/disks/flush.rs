@@ -5,6 +5,7 @@
 use crate::ids::Version;
 use crate::mirror::parts::disk::Disk;
 use crate::mirror::parts::index::ChunkNo;
+use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, OpError, Phase};
 use crate::planted::{self, Bug};
@@ -75,6 +76,7 @@ impl Mirror {
                 .next_piece()
                 .expect("the loop is bounded by the queue length");
             let piece = &self.pieces[piece_id];
+            piece.assert_stage(&[Stage::Flushing]);
             if usize::from(piece.flush_disk) == disk_no && self.disks[disk_no].is_flushed(piece.want) {
                 self.finish(piece_id, None, out);
             } else {

@@ -42,7 +42,7 @@ impl Mirror {
         let chunk_no = self.pieces[piece_id].chunk;
         let present = self.chunks[chunk_no].slots[usize::from(slot)].incarnation == pending.incarnation;
         let piece = &mut self.pieces[piece_id];
-        piece.out -= 1;
+        piece.end_request();
         if present {
             piece.sent &= !bit;
         }

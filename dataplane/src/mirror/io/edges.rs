@@ -12,6 +12,7 @@ impl Mirror {
     #[cold]
     #[inline(never)]
     pub(super) fn read_edges(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Ready, Stage::EdgeRead]);
         let Some(pair) = self.edges.take(self.limits.edges) else {
             self.pieces[piece_id].stage = Stage::EdgeWait;
             return self.edges.wait(piece_id);
@@ -24,6 +25,7 @@ impl Mirror {
     }
 
     pub(super) fn send_edges(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::EdgeRead]);
         if self.pieces[piece_id].level > 0 {
             return self.read_base(piece_id, out);
         }
@@ -74,6 +76,7 @@ impl Mirror {
         found: (bool, bool, bool),
         out: &mut Vec<Effect>,
     ) {
+        self.pieces[piece_id].assert_stage(&[Stage::EdgeRead]);
         let (hole, absent, bad) = found;
         if !bad {
             self.pieces[piece_id].edges_left &= !edges;
@@ -173,6 +176,7 @@ impl Mirror {
 
     fn next_edges(&mut self, out: &mut Vec<Effect>) {
         if let Some(next) = self.edges.next_waiting() {
+            self.pieces[next].assert_stage(&[Stage::EdgeWait]);
             self.pieces[next].stage = Stage::Ready;
             self.read_edges(next, out);
         }

@@ -16,6 +16,10 @@ impl Mirror {
         error: Option<OpError>,
         out: &mut Vec<Effect>,
     ) {
+        assert!(
+            !matches!(self.pieces[piece_id].stage, Stage::Waiting | Stage::Ended),
+            "a piece that finishes holds its blocks"
+        );
         if self.pieces[piece_id].kind == PieceKind::Zero && error.is_none() {
             self.count_if_ignored(piece_id);
         }
@@ -40,7 +44,12 @@ impl Mirror {
         out: &mut Vec<Effect>,
     ) {
         let (op, busy) = (self.pieces[piece_id].op, self.pieces[piece_id].out > 0);
+        assert!(self.pieces[piece_id].stage != Stage::Ended, "a piece ends once");
         self.pieces[piece_id].stage = Stage::Ended;
+        assert!(
+            self.ops[op as usize].left > 0,
+            "an operation counts each piece in flight"
+        );
         self.ops[op as usize].left -= 1;
         if busy {
             self.ops[op as usize].held += 1;
@@ -61,6 +70,7 @@ impl Mirror {
     fn give_piece(&mut self, piece_id: PieceId) {
         let chunk_no = self.pieces[piece_id].chunk;
         let chunk = &mut self.chunks[chunk_no];
+        assert!(chunk.pieces > 0, "a chunk counts each of its pieces");
         chunk.pieces -= 1;
         if !chunk.ready {
             self.touch(chunk_no);
@@ -102,12 +112,17 @@ impl Mirror {
 
     /// Handles the end of a request whose piece has already finished. The last such request releases the memory.
     pub(in crate::mirror) fn piece_released(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Ended]);
         if self.pieces[piece_id].out > 0 {
             return;
         }
         let id = self.pieces[piece_id].op;
         self.give_piece(piece_id);
         let op = &mut self.ops[id as usize];
+        assert!(
+            op.held > 0,
+            "an operation counts each piece that has ended with requests"
+        );
         op.held -= 1;
         if op.held > 0 {
             return;
@@ -123,6 +138,7 @@ impl Mirror {
     /// Ends a flush operation that waits.
     pub(in crate::mirror) fn flush_done(&mut self, id: u32, error: Option<OpError>, out: &mut Vec<Effect>) {
         let op = &mut self.ops[id as usize];
+        assert!(op.kind == OpKind::Flush && op.waits(), "a flush ends once");
         op.left = 0;
         op.result = error;
         self.maybe_done(id, out);

@@ -10,6 +10,7 @@ impl Mirror {
     /// Locks the piece's blocks and makes it runnable, or queues it if it must wait.
     #[inline(always)]
     pub(in crate::mirror) fn enter(&mut self, piece_id: PieceId) {
+        self.pieces[piece_id].assert_stage(&[Stage::Waiting]);
         let (chunk, region) = self.pieces[piece_id].place();
         let held = self.is_held(chunk, region);
         self.conflicts.enter(&mut self.pieces, piece_id, held);
@@ -44,6 +45,7 @@ impl Mirror {
 
     /// Removes a waiting piece from its queue.
     pub(super) fn stop_waiting(&mut self, piece_id: PieceId) {
+        self.pieces[piece_id].assert_stage(&[Stage::Waiting]);
         let (chunk, region) = self.pieces[piece_id].place();
         let held = self.is_held(chunk, region);
         self.conflicts.stop_waiting(&mut self.pieces, piece_id, held);

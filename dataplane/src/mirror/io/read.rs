@@ -53,6 +53,7 @@ impl Default for Reads {
 impl Mirror {
     #[inline(never)]
     pub(super) fn send_read(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent]);
         if self.pieces[piece_id].out > 0 {
             return;
         }
@@ -219,6 +220,7 @@ impl Mirror {
 
     /// Asks for the blocks that a read still lacks after an answer, or ends it.
     pub(in crate::mirror) fn take_found(&mut self, piece_id: PieceId, found: Found, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent]);
         let Found {
             asked,
             holes,
@@ -283,6 +285,7 @@ impl Mirror {
 
     /// Asks the replicas that have not confirmed yet.
     fn confirm(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Confirming]);
         let chunk_no = self.pieces[piece_id].chunk;
         let chunk = &self.chunks[chunk_no];
         let (required, lost) = (chunk.in_sync | chunk.pending, chunk.lost);

@@ -11,6 +11,7 @@ use crate::replica::{Cover, Request};
 
 impl Mirror {
     pub(super) fn send_write(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent]);
         let (chunk, region) = self.pieces[piece_id].place();
         let chunk = &mut self.chunks[chunk];
         let (need, send) = chunk.targets(region);
@@ -183,6 +184,7 @@ impl Mirror {
     }
 
     fn written(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent]);
         let (chunk_no, region) = self.pieces[piece_id].place();
         if self.pieces[piece_id].kind == PieceKind::Zero && self.chunks[chunk_no].given_up >> region & 1 != 0
         {
@@ -218,6 +220,7 @@ impl Mirror {
     /// The only replica of a write was lost before it was flushed: the write is sent again.
     #[cold]
     pub(in crate::mirror) fn unwritten(&mut self, piece_id: PieceId) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent, Stage::Flushing]);
         let (chunk_no, region) = self.pieces[piece_id].place();
         let (need, _) = self.chunks[chunk_no].targets(region);
         let piece = &mut self.pieces[piece_id];

@@ -21,7 +21,8 @@ pub(crate) enum PieceKind {
     Zero,
 }
 
-/// The processing stage of a piece.
+/// The processing stage of a piece. Each step asserts the stage that it needs, also in a release: a piece that takes a step twice or
+/// out of turn could unlock the blocks of another, or answer an operation whose memory a disk still uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// Queued for the blocks of its extent.
@@ -130,6 +131,29 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
+    /// Panics unless the piece is at one of these stages.
+    #[inline(always)]
+    #[track_caller]
+    pub(crate) fn assert_stage(&self, stages: &[Stage]) {
+        if !stages.contains(&self.stage) {
+            self.out_of_turn();
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    #[track_caller]
+    fn out_of_turn(&self) -> ! {
+        panic!("a piece takes a step that its stage does not allow: {self:?}")
+    }
+
+    /// Counts the end of one of its requests.
+    #[inline(always)]
+    pub(crate) fn end_request(&mut self) {
+        assert!(self.out > 0, "a piece that gets a reply has a request");
+        self.out -= 1;
+    }
+
     /// Its chunk and region.
     #[inline]
     pub(crate) fn place(&self) -> (ChunkNo, u8) {

@@ -79,6 +79,7 @@ impl Mirror {
 
     /// Asks a column, or a replica of the piece's base, for the blocks that it lacks.
     pub(in crate::mirror) fn read_base(&mut self, piece_id: PieceId, out: &mut Vec<Effect>) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent, Stage::EdgeRead]);
         let piece = &self.pieces[piece_id];
         if piece.level % 2 == 1 {
             return self.read_columns(piece_id, out);
@@ -208,7 +209,7 @@ impl Mirror {
         out: &mut Vec<Effect>,
     ) {
         let piece = &mut self.pieces[piece_id];
-        piece.out -= 1;
+        piece.end_request();
         if piece.stage == Stage::Ended {
             return self.piece_released(piece_id, out);
         }

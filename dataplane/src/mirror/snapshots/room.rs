@@ -6,6 +6,7 @@
 
 use crate::mirror::Mirror;
 use crate::mirror::parts::index::{ChunkNo, PieceId};
+use crate::mirror::parts::piece::Stage;
 
 /// For so long after a replica has found no room, sweeps come before rebuilds.
 const SWEEPS_FIRST_MS: u64 = 10_000;
@@ -66,6 +67,7 @@ impl Mirror {
 
     /// The same without a lack of space.
     pub(in crate::mirror) fn requeue_write(&mut self, piece_id: PieceId) {
+        self.pieces[piece_id].assert_stage(&[Stage::Sent]);
         let piece = &mut self.pieces[piece_id];
         (piece.need, piece.acked, piece.no_space) = (0, 0, 0);
         let place = piece.place();
