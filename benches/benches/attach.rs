@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fs;
 
-use unibody_dataplane::config::{Change, Outcome, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Change, Outcome, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{
     BLOCK, BootId, CHUNK, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId,
@@ -199,9 +199,9 @@ fn main() {
     );
     println!("| --- | --- | --- | --- | --- | --- |");
     for disks in [3, 100] {
-        let slot = |n: u128| Slot {
+        let slot = |n: u128| Replica {
             disk: DiskUuid(n % disks + 1),
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation: 1,
             boot: BootId::default(),
             power: PowerId::default(),

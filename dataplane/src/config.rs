@@ -15,11 +15,11 @@ use crate::placement::Placement;
 use crate::stamp::Stamp;
 
 /// Most copies a chunk can have (and one more while a replica is being moved).
-pub const SLOTS_MAX: usize = 4;
+pub const REPLICAS_MAX: usize = 4;
 
 /// The state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum SlotState {
+pub enum ReplicaState {
     /// Has every acknowledged write; reads may come from it.
     InSync,
     /// It missed a write, and is neither read nor written.
@@ -30,12 +30,12 @@ pub enum SlotState {
 
 /// One replica of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Slot {
+pub struct Replica {
     /// The disk it is on.
     pub disk: DiskUuid,
     /// Its state.
-    pub state: SlotState,
-    /// Configuration number at which the slot was given to this disk.
+    pub state: ReplicaState,
+    /// Configuration number at which the replica was given to this disk.
     pub incarnation: u32,
     /// Boot of the disk with which the replica was last known in sync.
     pub boot: BootId,
@@ -45,12 +45,12 @@ pub struct Slot {
     /// the mark of its blocks.
     pub lost: bool,
     /// What has happened to it since it was last in sync.
-    pub past: SlotPast,
+    pub past: ReplicaPast,
 }
 
 /// What the control state knows of a replica that is not in sync, or that its chunk has just fallen back to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct SlotPast {
+pub struct ReplicaPast {
     /// It has all of its chunk, as of an earlier time.
     pub is_old: bool,
     /// Its old copy is kept on another disk.
@@ -94,8 +94,8 @@ pub struct VolumeConfig {
     pub generation: Generation,
     /// Grows with every change of the volume.
     pub config: u32,
-    /// The replicas of each chunk, at most [`SLOTS_MAX`].
-    pub chunks: Placement<Slot>,
+    /// The replicas of each chunk, at most [`REPLICAS_MAX`].
+    pub chunks: Placement<Replica>,
     /// Its snapshots and branches.
     pub history: Arc<History>,
     /// Its coded layer.
@@ -133,7 +133,7 @@ pub struct Base {
     /// The homes of each column.
     pub columns: Columns,
     /// The replicas of each chunk.
-    pub chunks: Placement<Slot>,
+    pub chunks: Placement<Replica>,
     /// Its chunks with data that is older than that version, if it has any.
     pub salvage: Option<Arc<Salvage>>,
 }
@@ -180,7 +180,7 @@ pub enum Change {
         /// The disk's power cycle.
         power: PowerId,
     },
-    /// The disk does not have these replicas, which count as [old copies](SlotPast::is_old).
+    /// The disk does not have these replicas, which count as [old copies](ReplicaPast::is_old).
     Missing(DiskUuid, Vec<u32>),
     /// No in-sync replica has a record that no view shows.
     Swept {

@@ -59,7 +59,7 @@ pub struct Header {
 pub struct ChunkRef {
     /// Which chunk.
     pub key: ChunkKey,
-    /// Configuration number at which the slot was given to this disk.
+    /// Configuration number at which the replica was given to this disk.
     pub incarnation: u32,
 }
 

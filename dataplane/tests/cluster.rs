@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
-use unibody_dataplane::config::{Change, Outcome, Proposal, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Change, Outcome, Proposal, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::disk::faulty::{FaultHandle, FaultyDisk};
 use unibody_dataplane::disk::memory_disk::MemoryDisk;
 use unibody_dataplane::frontend::{self, DeviceConfig, DeviceId, Export, Queue, Return};
@@ -101,9 +101,9 @@ impl Cluster {
     }
 
     pub(crate) fn with_geometry(size: u64, geometry: Geometry, disks: &[DiskUuid]) -> Arc<Self> {
-        let slot = |&disk: &DiskUuid| Slot {
+        let slot = |&disk: &DiskUuid| Replica {
             disk,
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation: 1,
             boot: BootId::default(),
             power: PowerId::default(),
@@ -160,20 +160,20 @@ impl Cluster {
             let mut slots = config.chunks.edit(chunk as usize);
             let others = slots
                 .iter()
-                .any(|slot| slot.disk != disk && slot.state == SlotState::InSync);
+                .any(|slot| slot.disk != disk && slot.state == ReplicaState::InSync);
             let Some(slot) = slots.iter_mut().find(|slot| slot.disk == disk) else {
                 continue;
             };
             match proposal.change {
-                Change::MarkStale { .. } if others => slot.state = SlotState::Stale,
+                Change::MarkStale { .. } if others => slot.state = ReplicaState::Stale,
                 Change::MarkStale { .. }
                 | Change::Swept { .. }
                 | Change::Columns(_)
                 | Change::Lifted(_)
                 | Change::Missing(..) => {}
-                Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
+                Change::StartRebuild { .. } => slot.state = ReplicaState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
-                    (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
+                    (slot.state, slot.boot, slot.power) = (ReplicaState::InSync, boot, power);
                 }
             }
         }

@@ -469,15 +469,15 @@ impl Mirror {
         version
     }
 
-    /// The reference by which requests address the replica in a slot.
-    pub(super) fn chunk_ref(&self, chunk_no: ChunkNo, slot: u8) -> ChunkRef {
+    /// The reference by which requests address a replica of a chunk.
+    pub(super) fn chunk_ref(&self, chunk_no: ChunkNo, replica: u8) -> ChunkRef {
         ChunkRef {
             key: ChunkKey {
                 volume: self.config.id,
                 layer: self.config.head,
                 chunk: chunk_no.0,
             },
-            incarnation: self.chunks[chunk_no].slots[usize::from(slot)].incarnation,
+            incarnation: self.chunks[chunk_no].replicas[usize::from(replica)].incarnation,
         }
     }
 }

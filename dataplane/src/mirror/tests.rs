@@ -22,7 +22,7 @@ use scene::Scene;
 
 use super::parts::disk::FAR;
 use super::*;
-use crate::config::{Proposal, SlotState};
+use crate::config::{Proposal, ReplicaState};
 use crate::ids::{BLOCK, EXTENTS_PER_REGION, Generation};
 use crate::memory::{Arena, Payload};
 use crate::replica::{ExtentDigest, Request};
@@ -42,7 +42,7 @@ fn a_write_flushed_on_the_survivor_completes_when_the_silent_disk_is_dropped() {
         "nothing is acknowledged while a required replica is missing"
     );
     scene.pass(2_500, 5_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(
         scene.done,
         [(OpId(0), Ok(()), false)],
@@ -79,7 +79,7 @@ fn without_a_lease_a_read_is_answered_when_every_required_replica_confirmed() {
     assert_eq!(scene.done.len(), 3);
     // The read also completes when the silent replica is committed as stale.
     scene.pass(100, 5_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(scene.done.len(), 4);
     assert!(scene.done.iter().all(|(_, result, _)| result.is_ok()));
 }
@@ -198,13 +198,13 @@ fn disk_timeouts_restart_after_an_owner_pause() {
     scene.pass(40_000, 42_000);
     assert_eq!(
         scene.config.chunks[0][1].state,
-        SlotState::InSync,
+        ReplicaState::InSync,
         "the timeout should restart when the owner resumes"
     );
     scene.pass(42_000, 44_000);
     assert_eq!(
         scene.config.chunks[0][1].state,
-        SlotState::Stale,
+        ReplicaState::Stale,
         "the disk should be dropped when the restarted timeout expires"
     );
 }
@@ -284,7 +284,7 @@ fn a_flush_waits_until_a_disk_that_lost_power_is_dropped() {
         assert_eq!(scene.mirror.status().stable, stable, "the disk lacks the write");
         scene.decide(true);
         scene.pass(4_100, 6_000);
-        assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+        assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
         assert!(scene.done.iter().all(|done| done.1 == Ok(())));
         assert_eq!(scene.done.len(), times as usize);
         assert!(scene.mirror.status().stable > stable);
@@ -314,7 +314,7 @@ fn a_replica_with_lost_records_waits_for_the_intact_replica() {
         scene.pass(6_100, 7_000);
         let mut in_sync = scene.config.chunks[0]
             .iter()
-            .map(|slot| slot.state == SlotState::InSync);
+            .map(|replica| replica.state == ReplicaState::InSync);
         assert_eq!(
             in_sync.next_back(),
             Some(true),
@@ -332,9 +332,9 @@ fn a_rotten_replica_serves_if_it_is_the_last_one() {
     scene.undecided = true;
     scene
         .mirror
-        .lose_slots(ChunkNo(0), 1, super::parts::chunk::ReplicaFault::Rotten);
+        .lose_replicas(ChunkNo(0), 1, super::parts::chunk::ReplicaFault::Rotten);
     scene.disk_goes(2);
-    scene.config.chunks.edit(0)[1].state = SlotState::Stale;
+    scene.config.chunks.edit(0)[1].state = ReplicaState::Stale;
     scene.config.config += 1;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.play();
@@ -421,7 +421,7 @@ fn a_write_does_not_wait_for_the_flush_of_a_replica_that_was_replaced() {
     let arena = Arena::new(1).unwrap();
     let mut scene = Scene::settled(&arena);
     scene.disk_goes(2);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     scene.flushes_lost.push(VolumeDisk(0));
     scene.submit(0, OpKind::Write, &arena);
     scene.play();
@@ -533,7 +533,7 @@ fn a_silent_disk_does_not_block_a_generation_change() {
         );
     }
     scene.pass(500, 5_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(scene.done.len(), 12);
     assert!(scene.done.iter().all(|(_, result, _)| result.is_ok()));
     assert_eq!(scene.obeys[0], scene.config.generation);

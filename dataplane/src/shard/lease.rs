@@ -75,7 +75,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::{Slot, SlotState};
+    use crate::config::{Replica, ReplicaState};
     use crate::geometry::Geometry;
     use crate::ids::{BootId, CHUNK, DiskUuid, Generation, LayerId, PowerId, VolumeId};
     use crate::mirror::Phase;
@@ -85,9 +85,9 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3_600);
 
     fn config(generation: u32, config: u32) -> VolumeConfig {
-        let slot = Slot {
+        let slot = Replica {
             disk: DiskUuid(1),
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation: 1,
             boot: BootId(1),
             power: PowerId(1),

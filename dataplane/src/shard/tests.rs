@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::address::To;
 use super::*;
 use crate::buffers::Lent;
-use crate::config::{Outcome, Slot, SlotState, VolumeConfig};
+use crate::config::{Outcome, Replica, ReplicaState, VolumeConfig};
 use crate::disk::faulty::{Fault, FaultyDisk, Kinds, Rule};
 use crate::disk::memory_disk::MemoryDisk;
 use crate::disk::{Busy, Completion, Disk, DiskInfo, Io, IoError, Token};
@@ -245,7 +245,7 @@ fn config(disk: &DiskUp) -> VolumeConfig {
         geometry: Geometry::new(256 << 10, 1).unwrap(),
         generation: Generation(1),
         config: 1,
-        chunks: [vec![slot(disk, SlotState::InSync)]].into_iter().collect(),
+        chunks: [vec![replica(disk, ReplicaState::InSync)]].into_iter().collect(),
         history: Default::default(),
         code: Default::default(),
         stamp: Default::default(),
@@ -253,8 +253,8 @@ fn config(disk: &DiskUp) -> VolumeConfig {
     }
 }
 
-fn slot(disk: &DiskUp, state: SlotState) -> Slot {
-    Slot {
+fn replica(disk: &DiskUp, state: ReplicaState) -> Replica {
+    Replica {
         disk: disk.uuid,
         state,
         incarnation: 1,
@@ -281,7 +281,10 @@ fn a_disk_added_by_a_proposal_outcome_is_connected() {
         _ => None,
     });
     config.config += 1;
-    config.chunks.edit(0).push(slot(&there, SlotState::Rebuilding));
+    config
+        .chunks
+        .edit(0)
+        .push(replica(&there, ReplicaState::Rebuilding));
     scene
         .shard
         .command(Command::Decided(volume, Outcome::Moved(config)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::columns::{Columns, Home, HomeState};
-use unibody_dataplane::config::{Code, Slot, SlotPast, SlotState, VolumeConfig};
+use unibody_dataplane::config::{self, Code, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::history::History;
 use unibody_dataplane::ids::{BootId, ChunkKey, DiskUuid, Generation, LayerId, PowerId, VolumeId};
@@ -175,18 +175,18 @@ impl Volume {
 
     /// The volume's configuration, as its owner needs it.
     pub fn to_config(&self) -> VolumeConfig {
-        let slot = |replica: &Replica| Slot {
+        let slot = |replica: &Replica| config::Replica {
             disk: replica.disk.0,
             state: match replica.state {
-                ReplicaState::InSync => SlotState::InSync,
-                ReplicaState::Stale => SlotState::Stale,
-                ReplicaState::Rebuilding => SlotState::Rebuilding,
+                ReplicaState::InSync => config::ReplicaState::InSync,
+                ReplicaState::Stale => config::ReplicaState::Stale,
+                ReplicaState::Rebuilding => config::ReplicaState::Rebuilding,
             },
             incarnation: replica.incarnation,
             boot: BootId(replica.boot),
             power: PowerId(replica.power),
             lost: replica.lost && replica.state == ReplicaState::InSync,
-            past: SlotPast {
+            past: config::ReplicaPast {
                 is_old: replica.is_old(),
                 has_left_old: replica.old.is_some() && !replica.is_old(),
                 is_begun: replica.begun,

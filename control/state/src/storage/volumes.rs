@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use unibody_dataplane::config::SLOTS_MAX;
+use unibody_dataplane::config::REPLICAS_MAX;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::ids::{BLOCK, DiskUuid, Generation, VolumeId};
 use unibody_dataplane::replica::ChunkRef;
@@ -312,7 +312,7 @@ impl State {
             self.check_columns(volume).or_else(fail)?;
             for (slots, _) in volume.chunks.lists() {
                 let disks: BTreeSet<_> = slots.iter().map(|slot| slot.disk).collect();
-                if disks.len() != slots.len() || slots.len() > SLOTS_MAX {
+                if disks.len() != slots.len() || slots.len() > REPLICAS_MAX {
                     return fail("a chunk has two copies on one disk, or too many copies");
                 }
                 if !disks.iter().all(|disk| self.disks.contains_key(disk)) {

@@ -21,7 +21,7 @@
 
 mod older;
 
-use crate::config::{Slot, SlotState};
+use crate::config::{Replica, ReplicaState};
 use crate::ids::BootId;
 use crate::mirror::parts::chunk::ChangeKind;
 use crate::mirror::parts::disk::{Disk, Found};
@@ -69,8 +69,8 @@ impl Mirror {
         let lists = &self.config.chunks;
         let not_alone = |number| {
             let list = lists.list(number).iter();
-            let in_sync = list.filter(|slot| slot.state == SlotState::InSync);
-            let disks: Vec<_> = in_sync.map(|slot| self.disks.known(slot.disk)).collect();
+            let in_sync = list.filter(|replica| replica.state == ReplicaState::InSync);
+            let disks: Vec<_> = in_sync.map(|replica| self.disks.known(replica.disk)).collect();
             if disks.len() > 1 { disks } else { Vec::new() }
         };
         let not_alone: Vec<_> = (0..lists.numbers()).map(not_alone).collect();
@@ -120,33 +120,37 @@ impl Mirror {
     /// For a replica that the disk does not hold: whether it existed before, as opposed to not being created yet.
     fn is_missed(&self, chunk_no: ChunkNo, disk: &Disk) -> bool {
         let list = &self.config.chunks[chunk_no];
-        let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
-        let fresh = in_sync.clone().any(|slot| slot.boot == BootId::default());
-        in_sync.any(|slot| slot.disk == disk.uuid && (!fresh || slot.boot != BootId::default()))
+        let mut in_sync = list
+            .iter()
+            .filter(|replica| replica.state == ReplicaState::InSync);
+        let fresh = in_sync.clone().any(|replica| replica.boot == BootId::default());
+        in_sync.any(|replica| replica.disk == disk.uuid && (!fresh || replica.boot != BootId::default()))
     }
 
-    fn disk_of(&self, slot: &Slot) -> Option<&Disk> {
-        let disk_no = self.disks.find(slot.disk)?;
+    fn disk_of(&self, replica: &Replica) -> Option<&Disk> {
+        let disk_no = self.disks.find(replica.disk)?;
         Some(&self.disks[usize::from(disk_no)])
     }
 
     /// Whether the disk has kept everything that it completed since the replica was recorded, flushed or not.
-    fn keeps(&self, slot: &Slot) -> bool {
-        let kept = |disk: &Disk| disk.boot == slot.boot || disk.power == slot.power;
-        self.disk_of(slot).is_some_and(kept) || planted::on(Bug::OldBootIsSame)
+    fn keeps(&self, replica: &Replica) -> bool {
+        let kept = |disk: &Disk| disk.boot == replica.boot || disk.power == replica.power;
+        self.disk_of(replica).is_some_and(kept) || planted::on(Bug::OldBootIsSame)
     }
 
     /// For each disk, whether a power loss may have destroyed writes that another replica still has.
     fn forgetful(&self) -> Vec<bool> {
         let mut disks = vec![false; self.disks.len()];
         for (list, _) in self.config.chunks.lists() {
-            let in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
-            let fresh = in_sync.clone().any(|slot| slot.boot == BootId::default());
-            if fresh || in_sync.clone().all(|slot| self.keeps(slot)) || self.has_lost_power(list) {
+            let in_sync = list
+                .iter()
+                .filter(|replica| replica.state == ReplicaState::InSync);
+            let fresh = in_sync.clone().any(|replica| replica.boot == BootId::default());
+            if fresh || in_sync.clone().all(|replica| self.keeps(replica)) || self.has_lost_power(list) {
                 continue;
             }
-            for slot in in_sync.filter(|slot| !self.keeps(slot)) {
-                let disk_no = usize::from(self.disks.known(slot.disk));
+            for replica in in_sync.filter(|replica| !self.keeps(replica)) {
+                let disk_no = usize::from(self.disks.known(replica.disk));
                 disks[disk_no] |= self.disks[disk_no].sealed;
             }
         }
@@ -155,30 +159,32 @@ impl Mirror {
 
     /// Whether a chunk with these replicas may have lost acknowledged writes. False unless the disks of all in-sync
     /// replicas are sealed.
-    fn has_lost_power(&self, list: &[Slot]) -> bool {
-        let mut in_sync = list.iter().filter(|slot| slot.state == SlotState::InSync);
-        let there = |slot: &Slot| self.disk_of(slot).is_some_and(|disk| disk.sealed);
+    fn has_lost_power(&self, list: &[Replica]) -> bool {
+        let mut in_sync = list
+            .iter()
+            .filter(|replica| replica.state == ReplicaState::InSync);
+        let there = |replica: &Replica| self.disk_of(replica).is_some_and(|disk| disk.sealed);
         let mut all = in_sync.clone();
         if list.is_empty() || !all.all(there) {
             return false;
         }
-        let fresh = in_sync.clone().any(|slot| slot.boot == BootId::default());
-        in_sync.clone().any(|slot| slot.lost) || !fresh && !in_sync.any(|slot| self.keeps(slot))
+        let fresh = in_sync.clone().any(|replica| replica.boot == BootId::default());
+        in_sync.clone().any(|replica| replica.lost) || !fresh && !in_sync.any(|replica| self.keeps(replica))
     }
 
     /// The contribution of an unprepared chunk with these replicas to the volume's counts.
-    pub(super) fn tally_of(&self, list: &[Slot]) -> Tally<u16> {
+    pub(super) fn tally_of(&self, list: &[Replica]) -> Tally<u16> {
         let mut tally = Tally {
             unready: 1,
             ..Tally::default()
         };
-        for slot in list {
-            match slot.state {
+        for replica in list {
+            match replica.state {
                 // The replica is trusted: otherwise the chunk would be unusual and already prepared.
-                SlotState::InSync if self.attachment.reported_loss.is_some() => tally.in_sync += 1,
-                SlotState::InSync => tally.lost += 1,
-                SlotState::Stale => tally.stale += 1,
-                SlotState::Rebuilding => {
+                ReplicaState::InSync if self.attachment.reported_loss.is_some() => tally.in_sync += 1,
+                ReplicaState::InSync => tally.lost += 1,
+                ReplicaState::Stale => tally.stale += 1,
+                ReplicaState::Rebuilding => {
                     tally.rebuilding += 1;
                     tally.unequal += u64::BITS as u16;
                     tally.extents += crate::ids::EXTENTS_PER_CHUNK as u16;

@@ -1,8 +1,8 @@
 //! Processes the chunks on the work lists (`agenda`).
 
-use crate::config::{SLOTS_MAX, SlotState};
+use crate::config::{REPLICAS_MAX, ReplicaState};
 use crate::mirror::parts::agenda::CREATING_MAX;
-use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault, slots};
+use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault, replicas_in};
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::parts::set::ChunkSet;
@@ -71,17 +71,17 @@ impl Mirror {
     /// Enters the chunk in the work lists that match its state.
     fn note(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
         self.recount(chunk_no);
-        for slot_no in 0..SLOTS_MAX {
-            if self.chunks[chunk_no].slots[slot_no].used {
-                self.see_to_flush(chunk_no, slot_no, out);
-                let change = self.change_for(chunk_no, slot_no);
-                self.set_change(chunk_no, slot_no, change);
+        for replica_no in 0..REPLICAS_MAX {
+            if self.chunks[chunk_no].replicas[replica_no].used {
+                self.see_to_flush(chunk_no, replica_no, out);
+                let change = self.change_for(chunk_no, replica_no);
+                self.set_change(chunk_no, replica_no, change);
             }
         }
         let chunk = &self.chunks[chunk_no];
-        for slot in chunk.slots.iter().filter(|slot| slot.used) {
-            if slot.state == SlotState::Stale && slot.not_before > self.now {
-                self.agenda.later.insert((slot.not_before, chunk_no));
+        for replica in chunk.replicas.iter().filter(|replica| replica.used) {
+            if replica.state == ReplicaState::Stale && replica.not_before > self.now {
+                self.agenda.later.insert((replica.not_before, chunk_no));
             }
         }
         if chunk.pause_until > self.now {
@@ -101,10 +101,10 @@ impl Mirror {
         }
     }
 
-    /// Records which proposal the replica in the slot needs.
-    pub(super) fn set_change(&mut self, chunk_no: ChunkNo, slot_no: usize, change: Option<ChangeKind>) {
-        let slot = &mut self.chunks[chunk_no].slots[slot_no];
-        let (disk, old) = (slot.disk, std::mem::replace(&mut slot.change, change));
+    /// Records which proposal a replica needs.
+    pub(super) fn set_change(&mut self, chunk_no: ChunkNo, replica_no: usize, change: Option<ChangeKind>) {
+        let replica = &mut self.chunks[chunk_no].replicas[replica_no];
+        let (disk, old) = (replica.disk, std::mem::replace(&mut replica.change, change));
         if old == change {
             return;
         }
@@ -129,10 +129,12 @@ impl Mirror {
     pub(super) fn is_put_off(&self, chunk_no: ChunkNo) -> bool {
         let chunk = &self.chunks[chunk_no];
         let refused = |lost| !matches!(lost, ReplicaFault::No | ReplicaFault::Disk);
-        let mut slots = chunk.slots.iter().filter(|slot| slot.used);
+        let mut replicas = chunk.replicas.iter().filter(|replica| replica.used);
         chunk.starved != 0
-            || slots.clone().any(|slot| slot.refused)
-            || chunk.readable() == 0 && slots.any(|slot| refused(slot.lost)) && self.is_fresh(chunk_no)
+            || replicas.clone().any(|replica| replica.refused)
+            || chunk.readable() == 0
+                && replicas.any(|replica| refused(replica.lost))
+                && self.is_fresh(chunk_no)
     }
 
     /// Retries the chunks in `put_off`.
@@ -148,10 +150,10 @@ impl Mirror {
             let none = self.chunks[chunk_no].readable() == 0;
             // The chunk was never written and no disk had room for it. A disk may have room by now.
             let anew = none && self.is_fresh(chunk_no);
-            for slot in &mut self.chunks[chunk_no].slots {
-                slot.refused = false;
-                if anew && slot.lost != ReplicaFault::No {
-                    slot.lost = ReplicaFault::Disk;
+            for replica in &mut self.chunks[chunk_no].replicas {
+                replica.refused = false;
+                if anew && replica.lost != ReplicaFault::No {
+                    replica.lost = ReplicaFault::Disk;
                 }
             }
             self.touch(chunk_no);
@@ -185,29 +187,29 @@ impl Mirror {
         self.touch_all(&undecided);
     }
 
-    /// Derives the chunk's masks and counts from its slots after a change, and makes the chunk due.
+    /// Derives the chunk's masks and counts from its replicas after a change, and makes the chunk due.
     pub(in crate::mirror) fn refresh(&mut self, chunk_no: ChunkNo) {
         let chunk = &mut self.chunks[chunk_no];
         chunk.derive(|disk_no| self.disks[usize::from(disk_no)].sealed);
         let readable = chunk.readable();
         let counts = chunk.in_sync | chunk.pending | chunk.active;
-        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
-            if !slot.used && !slot.counted {
+        for (replica_no, replica) in chunk.replicas.iter_mut().enumerate() {
+            if !replica.used && !replica.counted {
                 continue;
             }
-            let bit = 1u8 << slot_no;
-            let disk = &mut self.disks[usize::from(slot.disk)];
+            let bit = 1u8 << replica_no;
+            let disk = &mut self.disks[usize::from(replica.disk)];
             let counted = counts & bit != 0;
-            let faulty = counted && slot.lost != ReplicaFault::No;
+            let faulty = counted && replica.lost != ReplicaFault::No;
             let alone = chunk.in_sync & bit != 0 && readable & !bit == 0;
-            disk.counted = disk.counted + u32::from(counted) - u32::from(slot.counted);
-            disk.faulty = disk.faulty + u32::from(faulty) - u32::from(slot.faulty);
-            disk.alone = disk.alone + u32::from(alone) - u32::from(slot.alone);
-            if slot.faulty && !faulty && disk.faulty == 0 {
+            disk.counted = disk.counted + u32::from(counted) - u32::from(replica.counted);
+            disk.faulty = disk.faulty + u32::from(faulty) - u32::from(replica.faulty);
+            disk.alone = disk.alone + u32::from(alone) - u32::from(replica.alone);
+            if replica.faulty && !faulty && disk.faulty == 0 {
                 disk.lost_unflushed = false;
             }
-            slot.lost_unflushed &= faulty;
-            (slot.counted, slot.faulty, slot.alone) = (counted, faulty, alone);
+            replica.lost_unflushed &= faulty;
+            (replica.counted, replica.faulty, replica.alone) = (counted, faulty, alone);
         }
         // Pieces and tasks may wait for this change.
         self.agenda.changed = true;
@@ -227,20 +229,20 @@ impl Mirror {
             self.prepare(chunk_no, out);
         }
         // A rebuild starts once the disk is sealed. The create request leaves an existing replica unchanged.
-        for slot_no in 0..SLOTS_MAX {
-            let slot = &self.chunks[chunk_no].slots[slot_no];
-            let begin = slot.used
-                && slot.state == SlotState::Rebuilding
-                && !slot.active
-                && !slot.pending
-                && slot.lost == ReplicaFault::No
-                && !slot.creating
-                && !self.lacks_old_copy(chunk_no, slot_no)
-                && self.disks[usize::from(slot.disk)].sealed;
-            if begin && self.may_change(chunk_no, slot_no) {
+        for replica_no in 0..REPLICAS_MAX {
+            let replica = &self.chunks[chunk_no].replicas[replica_no];
+            let begin = replica.used
+                && replica.state == ReplicaState::Rebuilding
+                && !replica.active
+                && !replica.pending
+                && replica.lost == ReplicaFault::No
+                && !replica.creating
+                && !self.lacks_old_copy(chunk_no, replica_no)
+                && self.disks[usize::from(replica.disk)].sealed;
+            if begin && self.may_change(chunk_no, replica_no) {
                 self.agenda.blocked.insert(chunk_no);
             } else if begin {
-                self.create(chunk_no, slot_no, out);
+                self.create(chunk_no, replica_no, out);
             }
         }
     }
@@ -260,8 +262,8 @@ impl Mirror {
                 if self.pieces[piece_id].stage == Stage::Flushing {
                     let disk = self.pieces[piece_id].flush_disk;
                     let chunk = &self.chunks[self.pieces[piece_id].chunk];
-                    let there =
-                        slots(chunk.readable()).any(|slot| chunk.slots[usize::from(slot)].disk == disk);
+                    let there = replicas_in(chunk.readable())
+                        .any(|replica| chunk.replicas[usize::from(replica)].disk == disk);
                     // The replica was lost or replaced, so its flush no longer matters.
                     if !there {
                         self.flushes.remove_piece(piece_id);

@@ -47,15 +47,20 @@ impl Mirror {
                 self.chunks[chunk_no]
             );
             let chunk = &self.chunks[chunk_no];
-            for (slot_no, slot) in chunk.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
-                let change = self.change_for(chunk_no, slot_no);
-                let list = change.and_then(|change| self.agenda.changes.get(&(change, slot.disk)));
+            for (replica_no, replica) in chunk
+                .replicas
+                .iter()
+                .enumerate()
+                .filter(|(_, replica)| replica.used)
+            {
+                let change = self.change_for(chunk_no, replica_no);
+                let list = change.and_then(|change| self.agenda.changes.get(&(change, replica.disk)));
                 let listed = change.is_none() || list.is_some_and(|list| list.contains(chunk_no));
                 assert!(
-                    change == slot.change && listed,
-                    "chunk {chunk_no} slot {slot_no} needs {change:?} but is not listed for it: {chunk:?}"
+                    change == replica.change && listed,
+                    "chunk {chunk_no} replica {replica_no} needs {change:?} but is not listed for it: {chunk:?}"
                 );
-                let replicas = &self.disks[usize::from(slot.disk)].replicas;
+                let replicas = &self.disks[usize::from(replica.disk)].replicas;
                 assert!(
                     replicas.contains(chunk_no),
                     "chunk {chunk_no} is missing from its disk's set"

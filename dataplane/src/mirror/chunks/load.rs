@@ -10,9 +10,9 @@
 //! * Loading an idle chunk restores the state in which it was dropped and creates no work. `audit` checks that.
 //! * Unprepared chunks are not loaded either (`attach`). Loading one prepares it.
 
-use crate::config::{Change, SLOTS_MAX, Slot as Committed, SlotState};
+use crate::config::{Change, REPLICAS_MAX, Replica as Committed, ReplicaState};
 use crate::mirror::Mirror;
-use crate::mirror::parts::chunk::{ChangeKind, Chunk, ReplicaFault, Slot};
+use crate::mirror::parts::chunk::{ChangeKind, Chunk, Replica, ReplicaFault};
 use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::tally::Tally;
 
@@ -59,17 +59,17 @@ impl Mirror {
             },
             ..Chunk::default()
         };
-        for (slot, committed) in chunk.slots.iter_mut().zip(list) {
+        for (replica, committed) in chunk.replicas.iter_mut().zip(list) {
             let disk_no = self.disks.known(committed.disk);
             let disk = &self.disks[usize::from(disk_no)];
-            *slot = Slot::of(committed, disk_no);
+            *replica = Replica::of(committed, disk_no);
             if unprepared && disk.sealed {
-                disk.found.tell(chunk_no, slot);
+                disk.found.tell(chunk_no, replica);
             }
-            if !unprepared && slot.state == SlotState::InSync {
-                (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
-                slot.present = true;
-                slot.change = (slot.recorded != disk.boot).then_some(ChangeKind::Renew);
+            if !unprepared && replica.state == ReplicaState::InSync {
+                (replica.boot, replica.power, replica.lost) = (disk.boot, disk.power, ReplicaFault::No);
+                replica.present = true;
+                replica.change = (replica.recorded != disk.boot).then_some(ChangeKind::Renew);
             }
         }
         chunk.derive(|disk_no| self.disks[usize::from(disk_no)].sealed);
@@ -80,10 +80,10 @@ impl Mirror {
         } else {
             chunk.readable()
         };
-        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
-            slot.counted = in_sync >> slot_no & 1 != 0;
-            slot.faulty = slot.counted && unprepared;
-            slot.alone = slot.counted && readable & !(1 << slot_no) == 0;
+        for (replica_no, replica) in chunk.replicas.iter_mut().enumerate() {
+            replica.counted = in_sync >> replica_no & 1 != 0;
+            replica.faulty = replica.counted && unprepared;
+            replica.alone = replica.counted && readable & !(1 << replica_no) == 0;
         }
         chunk.counted = if unprepared {
             self.tally_of(list)
@@ -126,24 +126,28 @@ impl Mirror {
         if !chunk.ready || is_used || regions != 0 || !whole || chunk.pause_until > self.now {
             return false;
         }
-        let mut slots = chunk.slots.iter().filter(|slot| slot.used);
-        slots.all(|slot| {
-            let disk = &self.disks[usize::from(slot.disk)];
-            let plain = slot.lost == ReplicaFault::No
-                && !(slot.refused || slot.pending || slot.creating || slot.rotten || slot.begins_lost);
+        let mut replicas = chunk.replicas.iter().filter(|replica| replica.used);
+        replicas.all(|replica| {
+            let disk = &self.disks[usize::from(replica.disk)];
+            let plain = replica.lost == ReplicaFault::No
+                && !(replica.refused
+                    || replica.pending
+                    || replica.creating
+                    || replica.rotten
+                    || replica.begins_lost);
             plain
-                && match slot.state {
-                    SlotState::InSync => {
+                && match replica.state {
+                    ReplicaState::InSync => {
                         disk.sealed
-                            && slot.present
-                            && !slot.suspect
-                            && (slot.boot, slot.power) == (disk.boot, disk.power)
-                            && slot.last_write <= disk.flushed_to
-                            && !slot.last_repair.counts(self.now)
+                            && replica.present
+                            && !replica.suspect
+                            && (replica.boot, replica.power) == (disk.boot, disk.power)
+                            && replica.last_write <= disk.flushed_to
+                            && !replica.last_repair.counts(self.now)
                     }
                     // The chunk is loaded again when the disk is back.
-                    SlotState::Stale => !disk.sealed && slot.not_before <= self.now,
-                    SlotState::Rebuilding => false,
+                    ReplicaState::Stale => !disk.sealed && replica.not_before <= self.now,
+                    ReplicaState::Rebuilding => false,
                 }
         })
     }
@@ -167,15 +171,16 @@ impl Mirror {
     /// if the chunk has to be loaded.
     pub(super) fn records_only(&mut self, chunk_no: ChunkNo, new: &[Committed]) -> bool {
         let old = &self.config.chunks[chunk_no];
-        let but_boots = |slot: &Committed| (slot.disk, slot.state, slot.incarnation, slot.lost);
+        let but_boots =
+            |replica: &Committed| (replica.disk, replica.state, replica.incarnation, replica.lost);
         let same = old.iter().map(but_boots).eq(new.iter().map(but_boots));
         if !same || self.chunks.is_loaded(chunk_no) || self.agenda.unprepared.contains(chunk_no) {
             return false;
         }
-        for slot in new.iter().filter(|slot| slot.state == SlotState::InSync) {
-            let disk_no = self.disks.known(slot.disk);
+        for replica in new.iter().filter(|replica| replica.state == ReplicaState::InSync) {
+            let disk_no = self.disks.known(replica.disk);
             let (key, changes) = ((ChangeKind::Renew, disk_no), &mut self.agenda.changes);
-            if slot.boot != self.disks[usize::from(disk_no)].boot {
+            if replica.boot != self.disks[usize::from(disk_no)].boot {
                 changes.entry(key).or_default().insert(chunk_no);
             } else if let Some(list) = changes.get_mut(&key) {
                 list.remove(chunk_no);
@@ -194,19 +199,21 @@ impl Mirror {
         };
         let mut list = self.config.chunks[chunk_no].iter();
         !self.chunks.is_loaded(chunk_no)
-            && list.any(|slot| (slot.disk, slot.state, slot.boot) == (*disk, SlotState::InSync, *boot))
+            && list.any(|replica| {
+                (replica.disk, replica.state, replica.boot) == (*disk, ReplicaState::InSync, *boot)
+            })
     }
 
     /// Adds the chunks from number `from` on. They are unprepared.
     pub(super) fn add_chunks(&mut self, from: usize) {
         let chunks = self.config.chunks.clone();
         self.chunks.grow(chunks.len());
-        let mut rows: Vec<([u16; SLOTS_MAX], Tally<u16>)> = Vec::new();
+        let mut rows: Vec<([u16; REPLICAS_MAX], Tally<u16>)> = Vec::new();
         for number in 0..chunks.numbers() {
             let list = chunks.list(number);
-            let mut disks = [0; SLOTS_MAX];
-            for (disk_no, slot) in disks.iter_mut().zip(list) {
-                *disk_no = self.disks.place(slot.disk);
+            let mut disks = [0; REPLICAS_MAX];
+            for (disk_no, replica) in disks.iter_mut().zip(list) {
+                *disk_no = self.disks.place(replica.disk);
             }
             rows.push((disks, self.tally_of(list)));
         }
@@ -216,10 +223,10 @@ impl Mirror {
             self.agenda.unprepared.insert(chunk_no);
             self.tally.exchange(Tally::default(), *tally);
             let mut away = false;
-            for (&disk_no, slot) in disks.iter().zip(chunks.list(number)) {
+            for (&disk_no, replica) in disks.iter().zip(chunks.list(number)) {
                 let disk = &mut self.disks[usize::from(disk_no)];
                 disk.replicas.insert(chunk_no);
-                let in_sync = u32::from(slot.state == SlotState::InSync);
+                let in_sync = u32::from(replica.state == ReplicaState::InSync);
                 disk.counted += in_sync;
                 disk.faulty += in_sync;
                 disk.alone += if tally.in_sync > 1 { 0 } else { in_sync };

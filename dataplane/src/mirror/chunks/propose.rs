@@ -3,7 +3,7 @@
 //! The agenda lists chunks, not proposals. A proposal is built from the chunks' current state, so it is never outdated
 //! when it is made.
 
-use crate::config::{Change, Outcome, Proposal, SlotState};
+use crate::config::{Change, Outcome, Proposal, ReplicaState};
 use crate::ids::BootId;
 use crate::mirror::parts::chunk::{ChangeKind, ReplicaFault};
 use crate::mirror::parts::index::{ChunkNo, Number};
@@ -103,9 +103,11 @@ impl Mirror {
         }
         if change == ChangeKind::Promote {
             for chunk_no in chunks.iter().copied().map(ChunkNo) {
-                let slots = self.chunks[chunk_no].slots.iter_mut();
-                for slot in slots.filter(|slot| slot.disk == disk && slot.change == Some(change)) {
-                    slot.pending = true;
+                let replicas = self.chunks[chunk_no].replicas.iter_mut();
+                for replica in
+                    replicas.filter(|replica| replica.disk == disk && replica.change == Some(change))
+                {
+                    replica.pending = true;
                 }
                 self.refresh(chunk_no);
             }
@@ -145,24 +147,26 @@ impl Mirror {
         out.push(Effect::Propose(proposal));
     }
 
-    /// The proposal that the replica in the slot needs. `propose` decides whether the current phase allows it.
-    pub(super) fn change_for(&self, chunk_no: ChunkNo, slot_no: usize) -> Option<ChangeKind> {
+    /// The proposal that a replica needs. `propose` decides whether the current phase allows it.
+    pub(super) fn change_for(&self, chunk_no: ChunkNo, replica_no: usize) -> Option<ChangeKind> {
         let chunk = &self.chunks[chunk_no];
-        let slot = &chunk.slots[slot_no];
-        if !slot.used || slot.pending || slot.refused {
+        let replica = &chunk.replicas[replica_no];
+        if !replica.used || replica.pending || replica.refused {
             return None;
         }
-        let disk = &self.disks[usize::from(slot.disk)];
+        let disk = &self.disks[usize::from(replica.disk)];
         let trusted = chunk.readable();
-        let no_space = slot.lost.elsewhere();
-        match slot.state {
-            _ if self.lacks_old_copy(chunk_no, slot_no) => Some(ChangeKind::Missing),
-            SlotState::InSync if slot.lost != ReplicaFault::No => {
-                (trusted != 0 && !chunk.awaits(slot)).then_some(ChangeKind::Stale { no_space })
+        let no_space = replica.lost.elsewhere();
+        match replica.state {
+            _ if self.lacks_old_copy(chunk_no, replica_no) => Some(ChangeKind::Missing),
+            ReplicaState::InSync if replica.lost != ReplicaFault::No => {
+                (trusted != 0 && !chunk.awaits(replica)).then_some(ChangeKind::Stale { no_space })
             }
-            SlotState::Rebuilding if slot.lost != ReplicaFault::No => Some(ChangeKind::Stale { no_space }),
-            SlotState::InSync if disk.sealed && slot.recorded != disk.boot => {
-                if slot.recorded == BootId::default() && !chunk.ready {
+            ReplicaState::Rebuilding if replica.lost != ReplicaFault::No => {
+                Some(ChangeKind::Stale { no_space })
+            }
+            ReplicaState::InSync if disk.sealed && replica.recorded != disk.boot => {
+                if replica.recorded == BootId::default() && !chunk.ready {
                     let first = if chunk.pieces > 0 {
                         ChangeKind::First
                     } else {
@@ -173,30 +177,32 @@ impl Mirror {
                 (chunk.ready && chunk.unsettled == 0 && chunk.in_sync & chunk.lost == 0)
                     .then_some(ChangeKind::Renew)
             }
-            SlotState::InSync => None,
-            SlotState::Rebuilding => {
-                let flushed = slot.flush_want.is_some_and(|want| disk.flushed_to >= want)
+            ReplicaState::InSync => None,
+            ReplicaState::Rebuilding => {
+                let flushed = replica.flush_want.is_some_and(|want| disk.flushed_to >= want)
                     || planted::on(Bug::PromoteWithoutFlush);
-                (chunk.is_complete(slot_no) && flushed).then_some(ChangeKind::Promote)
+                (chunk.is_complete(replica_no) && flushed).then_some(ChangeKind::Promote)
             }
-            SlotState::Stale => (disk.sealed && chunk.ready && trusted != 0 && self.now >= slot.not_before)
-                .then_some(ChangeKind::Rebuild),
+            ReplicaState::Stale => {
+                (disk.sealed && chunk.ready && trusted != 0 && self.now >= replica.not_before)
+                    .then_some(ChangeKind::Rebuild)
+            }
         }
     }
 
     /// Flushes a fully copied replica, which is a precondition of its promotion.
-    pub(super) fn see_to_flush(&mut self, chunk_no: ChunkNo, slot_no: usize, out: &mut Vec<Effect>) {
+    pub(super) fn see_to_flush(&mut self, chunk_no: ChunkNo, replica_no: usize, out: &mut Vec<Effect>) {
         let chunk = &self.chunks[chunk_no];
-        let slot = &chunk.slots[slot_no];
-        if !chunk.is_complete(slot_no) || slot.pending || slot.refused {
+        let replica = &chunk.replicas[replica_no];
+        if !chunk.is_complete(replica_no) || replica.pending || replica.refused {
             return;
         }
-        let disk_no = usize::from(slot.disk);
-        let want = match slot.flush_want {
+        let disk_no = usize::from(replica.disk);
+        let want = match replica.flush_want {
             Some(want) => want,
             None => {
                 let want = self.flushes.seq();
-                self.chunks[chunk_no].slots[slot_no].flush_want = Some(want);
+                self.chunks[chunk_no].replicas[replica_no].flush_want = Some(want);
                 self.flush_disk(disk_no, out);
                 want
             }
@@ -241,30 +247,30 @@ impl Mirror {
             }
             self.load(chunk_no);
             let chunk = &mut self.chunks[chunk_no];
-            for slot in chunk
-                .slots
+            for replica in chunk
+                .replicas
                 .iter_mut()
-                .filter(|slot| slot.used && slot.disk == disk)
+                .filter(|replica| replica.used && replica.disk == disk)
             {
-                slot.pending = false;
+                replica.pending = false;
                 let happened = match &proposal.change {
-                    Change::MarkStale { .. } => slot.state == SlotState::Stale,
-                    Change::Missing(..) => !slot.past.is_old,
-                    Change::StartRebuild { .. } => slot.state != SlotState::Stale,
+                    Change::MarkStale { .. } => replica.state == ReplicaState::Stale,
+                    Change::Missing(..) => !replica.past.is_old,
+                    Change::StartRebuild { .. } => replica.state != ReplicaState::Stale,
                     Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) => true,
                     Change::MarkInSync { boot, .. } => {
-                        slot.state == SlotState::InSync && slot.recorded == *boot
+                        replica.state == ReplicaState::InSync && replica.recorded == *boot
                     }
                 };
                 // A refused change is retried after a delay.
-                slot.refused |= committed && !happened;
-                if slot.state == SlotState::Rebuilding && slot.lost == ReplicaFault::Disk {
+                replica.refused |= committed && !happened;
+                if replica.state == ReplicaState::Rebuilding && replica.lost == ReplicaFault::Disk {
                     // The replica was lost while its promotion was undecided, and was not promoted. The rebuild
                     // restarts when its disk returns.
-                    (slot.lost, slot.clean) = (ReplicaFault::No, 0);
+                    (replica.lost, replica.clean) = (ReplicaFault::No, 0);
                 }
-                if slot.state == SlotState::Rebuilding {
-                    slot.flush_want = None;
+                if replica.state == ReplicaState::Rebuilding {
+                    replica.flush_want = None;
                 }
             }
             self.refresh(chunk_no);

@@ -3,7 +3,7 @@
 use crate::config::Salvage;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, PieceId, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::Stage;
@@ -56,9 +56,9 @@ impl Mirror {
 
     /// Whether the control state counts on an old copy that its disk does not have. It must learn that before the replica is
     /// created again, or it would take the holes of an unfinished rebuild for zeros.
-    pub(in crate::mirror) fn lacks_old_copy(&self, chunk_no: ChunkNo, slot_no: usize) -> bool {
-        let slot = &self.chunks[chunk_no].slots[slot_no];
-        slot.past.is_old && !slot.present && self.disks[usize::from(slot.disk)].sealed
+    pub(in crate::mirror) fn lacks_old_copy(&self, chunk_no: ChunkNo, replica_no: usize) -> bool {
+        let replica = &self.chunks[chunk_no].replicas[replica_no];
+        replica.past.is_old && !replica.present && self.disks[usize::from(replica.disk)].sealed
     }
 
     /// Hides from a task's plans the records above epoch zero that only an old copy has. They are removed last and oldest first, or a
@@ -69,16 +69,17 @@ impl Mirror {
             return;
         }
         let chunk = &self.chunks[task.chunk];
-        let behind = slots(task.members & !task.in_sync & !chunk.equal(task.region));
-        for slot in behind.filter(|&slot| chunk.slots[usize::from(slot)].past.is_old) {
+        let behind = replicas_in(task.members & !task.in_sync & !chunk.equal(task.region));
+        for replica in behind.filter(|&replica| chunk.replicas[usize::from(replica)].past.is_old) {
             for extent_no in 0..EXTENTS_PER_REGION {
-                let mut in_sync = slots(task.in_sync).flat_map(|other| &task.digests[usize::from(other)]);
+                let mut in_sync =
+                    replicas_in(task.in_sync).flat_map(|other| &task.digests[usize::from(other)]);
                 if in_sync.all(|digest| digest[extent_no] == ExtentDigest::default())
-                    && let Some(digest) = &mut task.digests[usize::from(slot)]
+                    && let Some(digest) = &mut task.digests[usize::from(replica)]
                     && digest[extent_no].image.version != Version::ZERO
                 {
                     digest[extent_no] = ExtentDigest::default();
-                    let leftover = (task.epoch, slot, extent_no as u8);
+                    let leftover = (task.epoch, replica, extent_no as u8);
                     if !task.leftovers.contains(&leftover) {
                         task.leftovers.push(leftover);
                     }
@@ -93,13 +94,13 @@ impl Mirror {
             return false;
         };
         self.tasks[task_id].stage = Stage::Clearing;
-        while let Some((epoch, slot, extent_no)) = self.tasks[task_id]
+        while let Some((epoch, replica, extent_no)) = self.tasks[task_id]
             .leftovers
             .pop_if(|(epoch, ..)| *epoch == oldest)
         {
             let task = &self.tasks[task_id];
             let request = Request::Install {
-                chunk: self.chunk_ref(task.chunk, slot),
+                chunk: self.chunk_ref(task.chunk, replica),
                 extent: task.extent(extent_no.into()),
                 epoch,
                 ordered: true,
@@ -108,7 +109,7 @@ impl Mirror {
                 write: 0,
                 data: Payload::NONE,
             };
-            self.send_step(task_id, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { replica }, replica, request, out);
         }
         true
     }
@@ -116,6 +117,6 @@ impl Mirror {
     /// Whether a torn block of a chunk may be a torn copy. That has zeros where no guest has written any, so it is not adopted.
     pub(in crate::mirror) fn may_have_torn_copies(&self, chunk_no: ChunkNo) -> bool {
         let chunk = &self.chunks[chunk_no];
-        slots(chunk.in_sync).all(|slot| chunk.slots[usize::from(slot)].past.is_begun)
+        replicas_in(chunk.in_sync).all(|replica| chunk.replicas[usize::from(replica)].past.is_begun)
     }
 }

@@ -13,9 +13,9 @@
 //! At attach every replica begins lost, with the boot that the configuration recorded, so the same rules
 //! apply.
 
-use crate::config::{Change, SLOTS_MAX, SlotState};
+use crate::config::{Change, REPLICAS_MAX, ReplicaState};
 use crate::ids::{BootId, REGIONS_PER_CHUNK};
-use crate::mirror::parts::chunk::{ReplicaFault, slots};
+use crate::mirror::parts::chunk::{ReplicaFault, replicas_in};
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::piece::Stage;
 use crate::mirror::{Effect, Mirror, Phase};
@@ -26,30 +26,30 @@ impl Mirror {
     pub(super) fn accept(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(chunk_no);
         if self.has_awaited_returned(chunk_no) {
-            self.lose_slots(chunk_no, self.chunks[chunk_no].readable(), ReplicaFault::Disk);
+            self.lose_replicas(chunk_no, self.chunks[chunk_no].readable(), ReplicaFault::Disk);
         }
         let chunk = &mut self.chunks[chunk_no];
         let trusted = chunk.in_sync & !chunk.lost;
         let (mut back, mut kept, mut silent, mut clean) = (0u8, 0u8, 0u8, 0u8);
         let mut changed = false;
-        for (slot_no, slot) in chunk.slots.iter_mut().enumerate() {
-            let bit = 1u8 << slot_no;
+        for (replica_no, replica) in chunk.replicas.iter_mut().enumerate() {
+            let bit = 1u8 << replica_no;
             // No write is acknowledged before a faulty replica is dropped, so it can serve again if no better one is
             // left.
-            let last = trusted == 0 && (slot.present || !self.disks[usize::from(slot.disk)].sealed);
-            let has_all = slot.lost.elsewhere() || slot.lost == ReplicaFault::Doubted;
-            let counts = slot.lost == ReplicaFault::Disk || has_all && last;
+            let last = trusted == 0 && (replica.present || !self.disks[usize::from(replica.disk)].sealed);
+            let has_all = replica.lost.elsewhere() || replica.lost == ReplicaFault::Doubted;
+            let counts = replica.lost == ReplicaFault::Disk || has_all && last;
             if chunk.in_sync & bit == 0 || !counts {
                 continue;
             }
-            let disk = &self.disks[usize::from(slot.disk)];
+            let disk = &self.disks[usize::from(replica.disk)];
             if !disk.sealed {
                 silent |= bit;
                 continue;
             }
             // A recorded replica that is missing has lost its data. If it were recreated, it would read as all zeros.
-            if !slot.present && (!fresh || slot.recorded != BootId::default()) {
-                slot.lost = ReplicaFault::Data;
+            if !replica.present && (!fresh || replica.recorded != BootId::default()) {
+                replica.lost = ReplicaFault::Data;
                 changed = true;
                 continue;
             }
@@ -64,21 +64,21 @@ impl Mirror {
                     } => *uuid == disk.uuid && chunks.binary_search(&chunk_no.0).is_ok(),
                     _ => false,
                 });
-            let same = slot.boot == disk.boot || planted::on(Bug::OldBootIsSame);
+            let same = replica.boot == disk.boot || planted::on(Bug::OldBootIsSame);
             if trusted != 0 {
                 // Other replicas are serving. This one may rejoin only if it lost no state and its removal is not
                 // proposed.
                 if (same || fresh) && !faulty {
-                    (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
+                    (replica.boot, replica.power, replica.lost) = (disk.boot, disk.power, ReplicaFault::No);
                     changed = true;
                 }
                 continue;
             }
             back |= bit;
-            if same || slot.power == disk.power || fresh {
+            if same || replica.power == disk.power || fresh {
                 kept |= bit;
             }
-            if !slot.suspect {
+            if !replica.suspect {
                 clean |= bit;
             }
         }
@@ -112,15 +112,15 @@ impl Mirror {
     /// replicas nor be dropped. One that may have lost data counts only once the disks of all others are there, too.
     fn has_awaited_returned(&self, chunk_no: ChunkNo) -> bool {
         let chunk = &self.chunks[chunk_no];
-        let with_disk = |slot_no: u8| {
-            let slot = &chunk.slots[usize::from(slot_no)];
-            (slot, &self.disks[usize::from(slot.disk)])
+        let with_disk = |replica_no: u8| {
+            let replica = &chunk.replicas[usize::from(replica_no)];
+            (replica, &self.disks[usize::from(replica.disk)])
         };
-        let in_sync = || slots(chunk.in_sync).map(with_disk);
+        let in_sync = || replicas_in(chunk.in_sync).map(with_disk);
         chunk.readable() != 0
-            && in_sync().any(|(slot, disk)| {
-                let has_all = !slot.suspect && slot.power == disk.power;
-                let has_returned = disk.sealed && slot.boot != disk.boot && chunk.awaits(slot);
+            && in_sync().any(|(replica, disk)| {
+                let has_all = !replica.suspect && replica.power == disk.power;
+                let has_returned = disk.sealed && replica.boot != disk.boot && chunk.awaits(replica);
                 has_returned && (has_all || in_sync().all(|(_, disk)| disk.sealed))
             })
     }
@@ -156,32 +156,33 @@ impl Mirror {
         let fresh = self.is_fresh(chunk_no);
         let mut unflushed = false;
         let mut same = true;
-        for slot_no in 0..SLOTS_MAX {
-            let slot = &mut self.chunks[chunk_no].slots[slot_no];
+        for replica_no in 0..REPLICAS_MAX {
+            let replica = &mut self.chunks[chunk_no].replicas[replica_no];
             // A replica that is not chosen may lack acknowledged writes of an earlier owner, until it is trusted.
-            slot.lost_unflushed |= !served && slot.state == SlotState::InSync && chosen >> slot_no & 1 == 0;
-            if back >> slot_no & 1 == 0 {
+            replica.lost_unflushed |=
+                !served && replica.state == ReplicaState::InSync && chosen >> replica_no & 1 == 0;
+            if back >> replica_no & 1 == 0 {
                 continue;
             }
-            let disk = &self.disks[usize::from(slot.disk)];
+            let disk = &self.disks[usize::from(replica.disk)];
             // Unflushed writes of an earlier owner are tracked only per disk.
             let forgot = if served {
-                slot.lost_unflushed
+                replica.lost_unflushed
             } else {
                 disk.lost_unflushed
             };
             unflushed |= forgot && !planted::on(Bug::OldBootIsSame);
-            if chosen >> slot_no & 1 == 0 {
+            if chosen >> replica_no & 1 == 0 {
                 // The replica must become stale. If the control state drops the chosen ones instead, it is evaluated
                 // again.
-                slot.lost = ReplicaFault::Doubted;
+                replica.lost = ReplicaFault::Doubted;
                 continue;
             }
             // Report lost content like a power loss: a guest that outlived the previous owner relies on its
             // acknowledged writes.
-            self.attachment.power_lost |= slot.begins_lost;
-            same &= slot.boot == disk.boot;
-            (slot.boot, slot.power, slot.lost) = (disk.boot, disk.power, ReplicaFault::No);
+            self.attachment.power_lost |= replica.begins_lost;
+            same &= replica.boot == disk.boot;
+            (replica.boot, replica.power, replica.lost) = (disk.boot, disk.power, ReplicaFault::No);
         }
         let chunk = &mut self.chunks[chunk_no];
         // Writes are lost that a running guest relies on: this owner acknowledged them, or reported no loss at attach.
@@ -221,8 +222,8 @@ impl Mirror {
     pub(super) fn is_fresh(&self, chunk_no: ChunkNo) -> bool {
         let chunk = &self.chunks[chunk_no];
         !chunk.served
-            && chunk.slots.iter().any(|slot| {
-                slot.used && slot.state == SlotState::InSync && slot.recorded == BootId::default()
+            && chunk.replicas.iter().any(|replica| {
+                replica.used && replica.state == ReplicaState::InSync && replica.recorded == BootId::default()
             })
     }
 
@@ -230,10 +231,10 @@ impl Mirror {
     pub(in crate::mirror) fn prepare(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
         let fresh = self.is_fresh(chunk_no);
         let mut missing = false;
-        for slot_no in 0..SLOTS_MAX {
-            let slot = &self.chunks[chunk_no].slots[slot_no];
-            if slot.used && slot.state == SlotState::InSync && !slot.present {
-                self.create(chunk_no, slot_no, out);
+        for replica_no in 0..REPLICAS_MAX {
+            let replica = &self.chunks[chunk_no].replicas[replica_no];
+            if replica.used && replica.state == ReplicaState::InSync && !replica.present {
+                self.create(chunk_no, replica_no, out);
                 missing = true;
             }
         }
@@ -244,9 +245,9 @@ impl Mirror {
         chunk.ready = true;
         chunk.served = true;
         let mut regions = 0;
-        for slot in &mut chunk.slots {
-            if slot.used && slot.state == SlotState::InSync {
-                regions |= std::mem::take(&mut slot.doubtful);
+        for replica in &mut chunk.replicas {
+            if replica.used && replica.state == ReplicaState::InSync {
+                regions |= std::mem::take(&mut replica.doubtful);
             }
         }
         if planted::on(Bug::SkipReconcile) {

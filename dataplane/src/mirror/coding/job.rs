@@ -72,7 +72,7 @@ pub(super) enum Stage {
 pub(super) struct Visit {
     pub(super) place: (ChunkNo, u8),
     pub(super) errand: Errand,
-    /// The slots of the replicas.
+    /// The replicas, as a mask.
     pub(super) replicas: u8,
     /// The records of each extent, newest first.
     pub(super) records: [Vec<Record>; EXTENTS_PER_REGION],

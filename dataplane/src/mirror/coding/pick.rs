@@ -2,7 +2,7 @@
 
 use super::group::Progress;
 use crate::code::Group;
-use crate::config::SlotState;
+use crate::config::ReplicaState;
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::Purpose;
 use crate::mirror::parts::task::{Errand, PAUSE_MS, Work};
@@ -36,16 +36,16 @@ impl Mirror {
     /// Asks a replica of a loaded chunk for its regions with records. A resync notes those that only another one has.
     pub(super) fn map_chunk(&mut self, chunk_no: ChunkNo, out: &mut Vec<Effect>) {
         let chunk = &self.chunks[chunk_no];
-        if let Some(slot) = self
+        if let Some(replica) = self
             .least_loaded(chunk_no, chunk.readable())
             .filter(|_| chunk.ready)
         {
             self.coding.heat.unmapped.remove(chunk_no);
-            self.send_slot(
+            self.send_replica(
                 chunk_no,
-                slot,
+                replica,
                 Purpose::Map { chunk: chunk_no },
-                Request::Map(self.chunk_ref(chunk_no, slot)),
+                Request::Map(self.chunk_ref(chunk_no, replica)),
                 out,
             );
         }
@@ -86,7 +86,7 @@ impl Mirror {
         };
         let is_redundant = self.config.chunks[chunk_no]
             .iter()
-            .all(|slot| slot.state == SlotState::InSync);
+            .all(|replica| replica.state == ReplicaState::InSync);
         (is_ready && is_redundant).then_some(group)
     }
 

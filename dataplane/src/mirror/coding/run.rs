@@ -324,9 +324,9 @@ impl Mirror {
             job.turn_to(stripe.into());
         }
         match (step, reply) {
-            (JobStep::Change { chunk, slot }, Some(Reply::Done)) => {
+            (JobStep::Change { chunk, replica }, Some(Reply::Done)) => {
                 job.visit().unconfirmed -= 1;
-                self.count_write(&pending, chunk, slot);
+                self.count_write(&pending, chunk, replica);
                 self.flushes.want_round(self.now);
             }
             (JobStep::Column | JobStep::Replica, Some(Reply::Done)) => {}

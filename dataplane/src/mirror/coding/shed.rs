@@ -3,7 +3,7 @@
 use super::job::{Stage, Visit};
 use crate::code::Group;
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::JobStep;
 use crate::mirror::parts::task::{Errand, Ripe};
@@ -42,13 +42,13 @@ impl Mirror {
         if errand.urge == Urge::Leave && !goes_on && !planted::on(Bug::LiftedBeforeFlush) {
             self.hold_replicas(job_id, out);
         }
-        for slot in slots(replicas).filter(|_| sheds) {
+        for replica in replicas_in(replicas).filter(|_| sheds) {
             self.ask_replica(
                 job_id,
-                slot,
+                replica,
                 JobStep::Replica,
                 Request::Guard {
-                    chunk: self.chunk_ref(chunk_no, slot),
+                    chunk: self.chunk_ref(chunk_no, replica),
                     config,
                 },
                 out,

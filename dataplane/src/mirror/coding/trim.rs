@@ -11,7 +11,7 @@ use super::group::Progress;
 use crate::code::{ColumnMask, Group, Scheme, members, those};
 use crate::config::Change;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, JobId, PieceId};
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
@@ -103,8 +103,8 @@ impl Mirror {
         }
         let chunk = &self.chunks[chunk_no];
         let rooms = || {
-            let targets = slots(chunk.targets(region).1);
-            targets.map(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].room)
+            let targets = replicas_in(chunk.targets(region).1);
+            targets.map(|replica| self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].room)
         };
         if rooms().any(|room| room.known_until <= self.now) {
             self.ask_for_room(out);
@@ -221,8 +221,8 @@ impl Mirror {
     pub(super) fn count_cover(&mut self, (chunk_no, region): (ChunkNo, u8)) {
         self.coding.frees_until = self.now + STALL_MS;
         let chunk = &self.chunks[chunk_no];
-        for slot in slots(chunk.targets(region).1) {
-            let disk = chunk.slots[usize::from(slot)].disk;
+        for replica in replicas_in(chunk.targets(region).1) {
+            let disk = chunk.replicas[usize::from(replica)].disk;
             self.disks[usize::from(disk)].room.take_for_trim();
         }
     }

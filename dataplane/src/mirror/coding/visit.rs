@@ -10,7 +10,7 @@ use super::sheet::MIRROR;
 use crate::code::{ColumnMask, Group, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{JobId, TaskId};
 use crate::mirror::parts::limits::FULL;
 use crate::mirror::parts::requests::{JobStep, Purpose};
@@ -140,7 +140,7 @@ impl Mirror {
         let sources = self
             .least_loaded(chunk_no, replicas)
             .filter(|_| is_batched)
-            .map_or(replicas, |slot| 1 << slot);
+            .map_or(replicas, |replica| 1 << replica);
         self.for_each_stripe(job_id, |mirror, _| mirror.plan_stripe(job_id, sources, out));
         let columns = self.coding.jobs[job_id].group.scheme.mask();
         self.for_each_stripe(job_id, |mirror, plan| {
@@ -346,7 +346,7 @@ impl Mirror {
     pub(super) fn ask_replica(
         &mut self,
         job_id: JobId,
-        slot: u8,
+        replica: u8,
         step: JobStep,
         request: Request,
         out: &mut Vec<Effect>,
@@ -354,7 +354,13 @@ impl Mirror {
         let job = &mut self.coding.jobs[job_id];
         job.out += 1;
         let chunk_no = job.visit().place.0;
-        self.send_slot(chunk_no, slot, Purpose::Job { job: job_id, step }, request, out);
+        self.send_replica(
+            chunk_no,
+            replica,
+            Purpose::Job { job: job_id, step },
+            request,
+            out,
+        );
     }
 
     /// Makes the records of the region durable as they were when the visit began.
@@ -373,10 +379,10 @@ impl Mirror {
             self.begin_round(out);
             self.flushes.want_round(self.now);
         }
-        for slot in slots(replicas) {
-            let there = &self.chunks[chunk_no].slots[usize::from(slot)];
+        for replica in replicas_in(replicas) {
+            let there = &self.chunks[chunk_no].replicas[usize::from(replica)];
             if there.last_write > self.disks[usize::from(there.disk)].flushed_to {
-                self.ask_replica(job_id, slot, JobStep::Replica, Request::Flush, out);
+                self.ask_replica(job_id, replica, JobStep::Replica, Request::Flush, out);
             }
         }
     }
@@ -395,11 +401,11 @@ impl Mirror {
         }
         let chunk_no = self.coding.jobs[job_id].visit().place.0;
         for (extent, twin) in members(extents).filter_map(|extent| Some((extent, plan.twins[extent]?))) {
-            let slot = self
+            let replica = self
                 .least_loaded(chunk_no, sources)
                 .expect("a chunk has replicas");
             let span = Span {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 extent: self.extent_above(job_id, extent),
                 first: 0,
                 count: BLOCKS_PER_EXTENT as u8,
@@ -413,7 +419,7 @@ impl Mirror {
             self.spend_on_job(job_id, EXTENT as u64);
             self.ask_replica(
                 job_id,
-                slot,
+                replica,
                 step,
                 Request::Read {
                     span,
@@ -459,9 +465,9 @@ impl Mirror {
             replicas,
             ..
         } = *self.coding.jobs[job_id].visit();
-        for slot in slots(replicas) {
+        for replica in replicas_in(replicas) {
             let request = Request::Install {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 extent,
                 epoch,
                 ordered: true,
@@ -470,16 +476,16 @@ impl Mirror {
                 write,
                 data,
             };
-            let disk = self.chunks[chunk_no].slots[usize::from(slot)].disk;
+            let disk = self.chunks[chunk_no].replicas[usize::from(replica)].disk;
             self.disks[usize::from(disk)].room.take(data != Payload::NONE);
             self.coding.jobs[job_id].visit().unconfirmed += 1;
             self.spend_on_job(job_id, u64::from(write.count_ones().max(1)) * BLOCK as u64);
             self.ask_replica(
                 job_id,
-                slot,
+                replica,
                 JobStep::Change {
                     chunk: chunk_no,
-                    slot,
+                    replica,
                 },
                 request,
                 out,
@@ -502,9 +508,9 @@ impl Mirror {
             replicas,
             ..
         } = *self.coding.jobs[job_id].visit();
-        for slot in slots(replicas) {
+        for replica in replicas_in(replicas) {
             let request = Request::Merge {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 extent,
                 epoch,
                 older,
@@ -516,10 +522,10 @@ impl Mirror {
             self.spend_on_job(job_id, if epoch == older { BLOCK as u64 } else { RAISE_BYTES });
             self.ask_replica(
                 job_id,
-                slot,
+                replica,
                 JobStep::Change {
                     chunk: chunk_no,
-                    slot,
+                    replica,
                 },
                 request,
                 out,

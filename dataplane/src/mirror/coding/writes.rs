@@ -156,7 +156,7 @@ impl Mirror {
     pub(super) fn replicas_have_room(&self, chunk_no: ChunkNo) -> bool {
         self.config.chunks[chunk_no]
             .iter()
-            .all(|slot| self.has_room(slot.disk))
+            .all(|replica| self.has_room(replica.disk))
     }
 
     pub(super) fn columns_have_room(&self, group: Group) -> bool {

@@ -141,10 +141,10 @@ impl Mirror {
 
     /// Assigns the next `seq` to a write that a replica has answered.
     #[inline(always)]
-    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, chunk_no: ChunkNo, slot: u8) {
+    pub(in crate::mirror) fn count_write(&mut self, pending: &Pending, chunk_no: ChunkNo, replica: u8) {
         let seq = self.flushes.count_answer();
         self.disks[usize::from(pending.disk)].last_write = seq;
-        let there = &mut self.chunks[chunk_no].slots[usize::from(slot)];
+        let there = &mut self.chunks[chunk_no].replicas[usize::from(replica)];
         if there.incarnation == pending.incarnation {
             there.last_write = seq;
         }

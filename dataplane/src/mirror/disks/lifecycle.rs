@@ -101,23 +101,23 @@ impl Mirror {
             let still = disk.lost_unflushed && disk.faulty > 0;
             disk.lost_unflushed = still || disk.counted > 0 && disk.last_write > disk.flushed_to;
             self.doubt_merges();
-            self.lose_replicas(disk_no as u16);
+            self.lose_replicas_on(disk_no as u16);
             self.column_disk_changed(disk_no);
         }
     }
 
     /// A replica refused a request.
     #[cold]
-    pub(in crate::mirror) fn slot_refused(
+    pub(in crate::mirror) fn replica_refused(
         &mut self,
         chunk_no: ChunkNo,
-        slot: u8,
+        replica: u8,
         incarnation: u32,
         status: Status,
         out: &mut Vec<Effect>,
     ) {
         self.load(chunk_no);
-        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
+        let there = &self.chunks[chunk_no].replicas[usize::from(replica)];
         if there.incarnation != incarnation {
             return;
         }
@@ -127,8 +127,10 @@ impl Mirror {
                 let disk = usize::from(there.disk);
                 self.lose_disk(disk);
             }
-            Status::NoChunk | Status::Invalid => self.lose_slots(chunk_no, 1 << slot, ReplicaFault::Data),
-            Status::NoSpace => self.lose_slots(chunk_no, 1 << slot, ReplicaFault::NoSpace),
+            Status::NoChunk | Status::Invalid => {
+                self.lose_replicas(chunk_no, 1 << replica, ReplicaFault::Data)
+            }
+            Status::NoSpace => self.lose_replicas(chunk_no, 1 << replica, ReplicaFault::NoSpace),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Updates the replicas on a disk when the disk is sealed or lost. `trust` decides which ones are trusted.
 
-use crate::config::SlotState;
+use crate::config::ReplicaState;
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::ReplicaFault;
 use crate::mirror::parts::disk::Found;
@@ -31,9 +31,9 @@ impl Mirror {
         let seq = self.flushes.seq();
         let mut from = ChunkNo::FIRST;
         while let Some(chunk_no) = self.next_loaded_on(disk_no, from) {
-            let slots = self.chunks[chunk_no].slots.iter_mut();
-            for slot in slots.filter(|slot| slot.used && slot.disk == disk_no) {
-                (slot.present, slot.creating) = (false, false);
+            let replicas = self.chunks[chunk_no].replicas.iter_mut();
+            for replica in replicas.filter(|replica| replica.used && replica.disk == disk_no) {
+                (replica.present, replica.creating) = (false, false);
             }
             from = chunk_no.next();
         }
@@ -48,7 +48,7 @@ impl Mirror {
             }
             if self.config.chunks[chunk_no]
                 .iter()
-                .any(|slot| slot.past.has_left_old)
+                .any(|replica| replica.past.has_left_old)
             {
                 self.disks[usize::from(disk_no)]
                     .unassigned
@@ -56,22 +56,23 @@ impl Mirror {
             }
             if !self.chunks.is_loaded(chunk_no) {
                 let mut list = self.config.chunks[chunk_no].iter();
-                if list.any(|slot| slot.disk == sealed.disk && slot.incarnation == there.incarnation) {
+                if list.any(|replica| replica.disk == sealed.disk && replica.incarnation == there.incarnation)
+                {
                     found.add(held);
                 }
                 continue;
             }
-            let mut slots = self.chunks[chunk_no].slots.iter_mut();
-            if let Some(slot) =
-                slots.find(|slot| slot.used && slot.disk == disk_no && slot.incarnation == there.incarnation)
-            {
+            let mut replicas = self.chunks[chunk_no].replicas.iter_mut();
+            if let Some(replica) = replicas.find(|replica| {
+                replica.used && replica.disk == disk_no && replica.incarnation == there.incarnation
+            }) {
                 // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given
                 // up.
-                slot.present = !slot.begins_lost;
-                slot.doubtful |= held.doubtful;
-                slot.suspect = held.suspect;
+                replica.present = !replica.begins_lost;
+                replica.doubtful |= held.doubtful;
+                replica.suspect = held.suspect;
                 if held.doubtful != 0 {
-                    slot.last_write = seq;
+                    replica.last_write = seq;
                 }
             }
         }
@@ -90,27 +91,27 @@ impl Mirror {
     }
 
     /// Marks the replicas on a lost disk as lost.
-    pub(super) fn lose_replicas(&mut self, disk_no: u16) {
+    pub(super) fn lose_replicas_on(&mut self, disk_no: u16) {
         let flushed_to = self.disks[usize::from(disk_no)].flushed_to;
         let mut from = ChunkNo::FIRST;
         while let Some(chunk_no) = self.next_loaded_on(disk_no, from) {
             from = chunk_no.next();
             let chunk = &mut self.chunks[chunk_no];
             chunk.intact &= !chunk.locked;
-            for slot in chunk
-                .slots
+            for replica in chunk
+                .replicas
                 .iter_mut()
-                .filter(|slot| slot.used && slot.disk == disk_no)
+                .filter(|replica| replica.used && replica.disk == disk_no)
             {
-                slot.creating = false;
-                slot.lost_unflushed |= slot.last_write > flushed_to;
-                (slot.active, slot.flush_want) = (false, None);
-                if slot.state == SlotState::InSync || slot.pending {
-                    if slot.lost == ReplicaFault::No {
-                        slot.lost = ReplicaFault::Disk;
+                replica.creating = false;
+                replica.lost_unflushed |= replica.last_write > flushed_to;
+                (replica.active, replica.flush_want) = (false, None);
+                if replica.state == ReplicaState::InSync || replica.pending {
+                    if replica.lost == ReplicaFault::No {
+                        replica.lost = ReplicaFault::Disk;
                     }
                 } else {
-                    slot.clean = 0;
+                    replica.clean = 0;
                 }
             }
             self.refresh(chunk_no);
@@ -123,20 +124,22 @@ impl Mirror {
         // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
         self.unreadable.retain(|&(chunk_no, _), _| {
-            let mut slots = chunks[chunk_no].slots.iter();
-            !slots.any(|slot| slot.used && slot.disk == disk_no && slot.state == SlotState::InSync)
+            let mut replicas = chunks[chunk_no].replicas.iter();
+            !replicas.any(|replica| {
+                replica.used && replica.disk == disk_no && replica.state == ReplicaState::InSync
+            })
         });
         self.agenda.changed = true;
     }
 
     /// Marks individual replicas of a chunk as lost. Their disks stay in use.
-    pub(in crate::mirror) fn lose_slots(&mut self, chunk_no: ChunkNo, slots: u8, why: ReplicaFault) {
+    pub(in crate::mirror) fn lose_replicas(&mut self, chunk_no: ChunkNo, replicas: u8, why: ReplicaFault) {
         self.load(chunk_no);
-        for (slot_no, slot) in self.chunks[chunk_no].slots.iter_mut().enumerate() {
-            if slots >> slot_no & 1 != 0 && slot.used {
-                slot.lost = why;
-                slot.rotten |= why == ReplicaFault::Rotten;
-                (slot.active, slot.clean, slot.flush_want) = (false, 0, None);
+        for (replica_no, replica) in self.chunks[chunk_no].replicas.iter_mut().enumerate() {
+            if replicas >> replica_no & 1 != 0 && replica.used {
+                replica.lost = why;
+                replica.rotten |= why == ReplicaFault::Rotten;
+                (replica.active, replica.clean, replica.flush_want) = (false, 0, None);
             }
         }
         self.refresh(chunk_no);

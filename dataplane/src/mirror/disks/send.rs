@@ -84,17 +84,17 @@ impl Mirror {
         self.over(pending, None, out);
     }
 
-    /// Sends a request to the replica in a slot.
+    /// Sends a request to a replica of a chunk.
     #[inline(always)]
-    pub(in crate::mirror) fn send_slot(
+    pub(in crate::mirror) fn send_replica(
         &mut self,
         chunk_no: ChunkNo,
-        slot: u8,
+        replica: u8,
         purpose: Purpose,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let there = &self.chunks[chunk_no].slots[usize::from(slot)];
+        let there = &self.chunks[chunk_no].replicas[usize::from(replica)];
         let (disk, incarnation) = (there.disk, there.incarnation);
         self.send(disk, incarnation, purpose, request, out);
     }
@@ -187,16 +187,16 @@ impl Mirror {
                     None => {}
                 }
             }
-            Purpose::Create { chunk, slot, .. } => {
+            Purpose::Create { chunk, replica, .. } => {
                 let done = reply == Some(Reply::Done);
                 if done && (self.begin_lost(&pending, out) || self.guard_rebuilt(&pending, out)) {
                     return;
                 }
                 let full = reply == Some(Reply::Refused(Status::NoSpace));
-                self.created(chunk, slot, pending.incarnation, done, full);
+                self.created(chunk, replica, pending.incarnation, done, full);
             }
             Purpose::Piece { .. } | Purpose::Edge { .. } => self.piece_reply(pending, reply, out),
-            Purpose::Base { piece, slot, edge } => self.base_reply(piece, slot, edge, reply, out),
+            Purpose::Base { piece, replica, edge } => self.base_reply(piece, replica, edge, reply, out),
             Purpose::Job { job, step } => self.job_reply(job, step, pending, reply, out),
             Purpose::FlushStripes if reply == Some(Reply::Done) => {}
             Purpose::FlushStripes => self.column_disk_changed(disk_no),

@@ -5,7 +5,7 @@
 //! stamp does not explain. Nothing waits if the volume has only gained snapshots or clones, since those change no record.
 
 use crate::config::VolumeConfig;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror};
@@ -25,7 +25,7 @@ impl Mirror {
     pub(in crate::mirror) fn follow_stamp(
         &mut self,
         new: &VolumeConfig,
-        has_new_slots: bool,
+        has_new_replicas: bool,
         out: &mut Vec<Effect>,
     ) {
         let old = &mut self.config;
@@ -33,7 +33,7 @@ impl Mirror {
             return;
         }
         let (before, now) = (&old.history, &new.history);
-        if has_new_slots
+        if has_new_replicas
             || old.size != new.size
             || old.code.columns != new.code.columns
             || (before.unswept, &before.branches) != (now.unswept, &now.branches)
@@ -78,7 +78,7 @@ impl Mirror {
     pub(in crate::mirror) fn write_awaits_stamp(&self, piece_id: PieceId) -> bool {
         let piece = &self.pieces[piece_id];
         let chunk = &self.chunks[piece.chunk];
-        slots(piece.acked & chunk.in_sync)
-            .any(|slot| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].awaits_stamp)
+        replicas_in(piece.acked & chunk.in_sync)
+            .any(|replica| self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].awaits_stamp)
     }
 }

@@ -10,10 +10,10 @@ use crate::replica::{Reply, Span, Status};
 
 impl Mirror {
     #[inline]
-    pub(super) fn span(&self, piece_id: PieceId, slot: u8) -> Span {
+    pub(super) fn span(&self, piece_id: PieceId, replica: u8) -> Span {
         let piece = &self.pieces[piece_id];
         Span {
-            chunk: self.chunk_ref(piece.chunk, slot),
+            chunk: self.chunk_ref(piece.chunk, replica),
             extent: piece.extent,
             first: piece.first,
             count: piece.count,
@@ -34,20 +34,20 @@ impl Mirror {
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
-        let (piece_id, slot) = match pending.purpose {
-            Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. } => (piece, slot),
+        let (piece_id, replica) = match pending.purpose {
+            Purpose::Piece { piece, replica } | Purpose::Edge { piece, replica, .. } => (piece, replica),
             _ => return,
         };
-        let bit = 1 << slot;
+        let bit = 1 << replica;
         let chunk_no = self.pieces[piece_id].chunk;
-        let present = self.chunks[chunk_no].slots[usize::from(slot)].incarnation == pending.incarnation;
+        let present = self.chunks[chunk_no].replicas[usize::from(replica)].incarnation == pending.incarnation;
         let piece = &mut self.pieces[piece_id];
         piece.end_request();
         if present {
             piece.sent &= !bit;
         }
         if let Some(Reply::Refused(status)) = reply {
-            self.refused(chunk_no, slot, pending.incarnation, status, piece_id, out);
+            self.refused(chunk_no, replica, pending.incarnation, status, piece_id, out);
         }
         if self.pieces[piece_id].stage == Stage::Ended {
             self.sync_queue.tasks_due = true; // A resync task may be waiting for this request to end.
@@ -95,7 +95,7 @@ impl Mirror {
                 let disk_no = usize::from(pending.disk);
                 // The answer says nothing about earlier writes.
                 let was_flushed = self.disks[disk_no].is_flushed(u64::MAX);
-                self.count_write(&pending, chunk_no, slot);
+                self.count_write(&pending, chunk_no, replica);
                 if reply == Reply::Durable && was_flushed {
                     self.flushed_to(disk_no, self.flushes.seq());
                 }
@@ -120,23 +120,23 @@ impl Mirror {
     fn refused(
         &mut self,
         chunk_no: ChunkNo,
-        slot: u8,
+        replica: u8,
         incarnation: u32,
         status: Status,
         piece_id: PieceId,
         out: &mut Vec<Effect>,
     ) {
         if status == Status::NoSpace
-            && self.chunks[chunk_no].slots[usize::from(slot)].incarnation == incarnation
+            && self.chunks[chunk_no].replicas[usize::from(replica)].incarnation == incarnation
         {
-            self.pieces[piece_id].no_space |= 1 << slot;
+            self.pieces[piece_id].no_space |= 1 << replica;
             return;
         }
-        self.slot_refused(chunk_no, slot, incarnation, status, out);
+        self.replica_refused(chunk_no, replica, incarnation, status, out);
     }
 
-    /// Clears a slot from the masks of all pieces, so that replies of its former replica do not count for the new one.
-    pub(in crate::mirror) fn forget_slot(&mut self, chunk_no: ChunkNo, slot: usize) {
+    /// Clears a replica from the masks of all pieces, so that its replies do not count for the next one with its number.
+    pub(in crate::mirror) fn forget_replica(&mut self, chunk_no: ChunkNo, replica: usize) {
         if self.chunks[chunk_no].pieces == 0 {
             return;
         }
@@ -152,7 +152,7 @@ impl Mirror {
                 &mut piece.no_space,
                 &mut piece.tried,
             ] {
-                *mask &= !(1 << slot);
+                *mask &= !(1 << replica);
             }
         }
     }

@@ -31,23 +31,23 @@ impl Mirror {
         {
             return None;
         }
-        let disk_of = |slot: u8| chunk.slots[usize::from(slot)].disk;
-        let slot = match on {
-            Some(disk) => {
-                crate::mirror::parts::chunk::slots(chunk.readable()).find(|&slot| disk_of(slot) == disk.0)
-            }
+        let disk_of = |replica: u8| chunk.replicas[usize::from(replica)].disk;
+        let replica = match on {
+            Some(disk) => crate::mirror::parts::chunk::replicas_in(chunk.readable())
+                .find(|&replica| disk_of(replica) == disk.0),
             None => self.least_loaded(chunk_no, chunk.readable()),
         }?;
         // Only a request tells the disk the stable version, which lets it clear dirty marks and free discarded extents.
-        let has_news = on.is_none() && self.disks[usize::from(disk_of(slot))].heard < self.flushes.stable();
-        if has_news || self.must_wait(disk_of(slot), Purpose::Nothing) {
+        let has_news =
+            on.is_none() && self.disks[usize::from(disk_of(replica))].heard < self.flushes.stable();
+        if has_news || self.must_wait(disk_of(replica), Purpose::Nothing) {
             return None;
         }
         Some(DirectRead {
-            disk: VolumeDisk(disk_of(slot)),
+            disk: VolumeDisk(disk_of(replica)),
             header: self.header(),
             span: Span {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 extent: place.extent,
                 first: place.first,
                 count: place.count,

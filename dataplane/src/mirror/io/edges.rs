@@ -30,7 +30,7 @@ impl Mirror {
             return self.read_base(piece_id, out);
         }
         let (chunk_no, tried) = (self.pieces[piece_id].chunk, self.pieces[piece_id].tried);
-        let Some(slot) = self.least_loaded(chunk_no, self.sources(piece_id)) else {
+        let Some(replica) = self.least_loaded(chunk_no, self.sources(piece_id)) else {
             if self.chunks[chunk_no].all_asked(tried) {
                 self.give_edges(piece_id, out);
                 if !self.compare_first(piece_id) {
@@ -39,12 +39,12 @@ impl Mirror {
             }
             return;
         };
-        self.pieces[piece_id].tried |= 1 << slot;
+        self.pieces[piece_id].tried |= 1 << replica;
         for edge in [HEAD, TAIL] {
             if self.pieces[piece_id].edges_left & edge == 0 {
                 continue;
             }
-            let mut span = self.span(piece_id, slot);
+            let mut span = self.span(piece_id, replica);
             if edge == TAIL {
                 span.first += span.count - 1;
             }
@@ -52,10 +52,10 @@ impl Mirror {
             let data = self.edges.block(self.pieces[piece_id].edge_pair, edge);
             let piece = &mut self.pieces[piece_id];
             piece.out += 1;
-            piece.sent |= 1 << slot;
+            piece.sent |= 1 << replica;
             let purpose = Purpose::Edge {
                 piece: piece_id,
-                slot,
+                replica,
                 edge,
             };
             let request = Request::Read {
@@ -64,7 +64,7 @@ impl Mirror {
                 view: self.view,
                 data,
             };
-            self.send_slot(chunk_no, slot, purpose, request, out);
+            self.send_replica(chunk_no, replica, purpose, request, out);
         }
     }
 

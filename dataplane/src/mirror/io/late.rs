@@ -116,20 +116,20 @@ impl Mirror {
                 }
                 continue;
             }
-            let (chunk_no, slot) = match pending.purpose {
-                Purpose::Piece { piece, slot } | Purpose::Edge { piece, slot, .. }
+            let (chunk_no, replica) = match pending.purpose {
+                Purpose::Piece { piece, replica } | Purpose::Edge { piece, replica, .. }
                     if self.pieces[piece].stage != Stage::Ended =>
                 {
-                    (self.pieces[piece].chunk, slot)
+                    (self.pieces[piece].chunk, replica)
                 }
                 Purpose::Task { task, step } if self.tasks[task].works() => {
-                    (self.tasks[task].chunk, step.slot())
+                    (self.tasks[task].chunk, step.replica())
                 }
                 _ => continue,
             };
             let chunk = &self.chunks[chunk_no];
-            let there = &chunk.slots[usize::from(slot)];
-            let bit = 1 << slot;
+            let there = &chunk.replicas[usize::from(replica)];
+            let bit = 1 << replica;
             let present = (there.disk, there.incarnation) == (pending.disk, pending.incarnation);
             let others = chunk.readable() & if present { !bit } else { !0 };
             let (reads, lacking) = match pending.purpose {
@@ -164,7 +164,7 @@ impl Mirror {
                 self.ask_elsewhere(piece, out);
             } else if present && sealed && chunk.lost & bit == 0 {
                 // A rebuild on a lost disk begins anew when the disk is back.
-                self.lose_slots(chunk_no, bit, ReplicaFault::Late);
+                self.lose_replicas(chunk_no, bit, ReplicaFault::Late);
             }
         }
     }

@@ -76,8 +76,8 @@ impl Mirror {
     }
 
     /// Whether an outstanding request, even an abandoned one, may still modify the replica.
-    pub(in crate::mirror) fn may_change(&self, chunk_no: ChunkNo, slot: usize) -> bool {
-        let there = &self.chunks[chunk_no].slots[slot];
+    pub(in crate::mirror) fn may_change(&self, chunk_no: ChunkNo, replica: usize) -> bool {
+        let there = &self.chunks[chunk_no].replicas[replica];
         self.requests.iter().any(|pending| {
             self.changed_by(pending.purpose) == Some(chunk_no)
                 && (pending.disk, pending.incarnation) == (there.disk, there.incarnation)

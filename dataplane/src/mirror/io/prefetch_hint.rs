@@ -17,15 +17,15 @@ impl Mirror {
         let Some(chunk) = self.chunks.get(chunk_no) else {
             return;
         };
-        let mut slots = chunk.readable();
+        let mut replicas = chunk.readable();
         if !write {
-            slots &= slots.wrapping_neg();
+            replicas &= replicas.wrapping_neg();
         }
-        while slots != 0 {
-            let slot = slots.trailing_zeros() as u8;
-            slots &= slots - 1;
-            let disk = VolumeDisk(chunk.slots[usize::from(slot)].disk);
-            visit(disk, self.chunk_ref(chunk_no, slot), place.extent);
+        while replicas != 0 {
+            let replica = replicas.trailing_zeros() as u8;
+            replicas &= replicas - 1;
+            let disk = VolumeDisk(chunk.replicas[usize::from(replica)].disk);
+            visit(disk, self.chunk_ref(chunk_no, replica), place.extent);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::geometry::follows_in_run;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, block_mask};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::disk::FAR;
 use crate::mirror::parts::index::{ChunkNo, PieceId};
 use crate::mirror::parts::piece::{Found, Piece, PieceKind, Stage};
@@ -65,10 +65,10 @@ impl Mirror {
         if planted::on(Bug::ReadFromStale) {
             candidates |= self.chunks[chunk_no].reachable & !tried;
         }
-        let disk_of = |slot: u8| self.chunks[chunk_no].slots[usize::from(slot)].disk;
-        let slot_on = |disk| slots(candidates).find(|&slot| disk_of(slot) == disk);
-        let same = self.disk_of_run(piece_id).or(suspect).and_then(slot_on);
-        let Some(slot) =
+        let disk_of = |replica: u8| self.chunks[chunk_no].replicas[usize::from(replica)].disk;
+        let replica_on = |disk| replicas_in(candidates).find(|&replica| disk_of(replica) == disk);
+        let same = self.disk_of_run(piece_id).or(suspect).and_then(replica_on);
+        let Some(replica) =
             same.or_else(|| self.least_loaded_with(chunk_no, candidates, self.far_for(piece_id)))
         else {
             if self.chunks[chunk_no].all_asked(tried) && !self.compare_first(piece_id) {
@@ -77,11 +77,11 @@ impl Mirror {
             // Otherwise the piece waits for a replica, for its region, or for its timeout.
             return;
         };
-        self.note_read(piece_id, disk_of(slot));
+        self.note_read(piece_id, disk_of(replica));
         // Only missing blocks are read, since a store reads straight into this memory, even bytes that turn
         // out bad.
         let run = self.missing_run(piece_id);
-        let whole = self.span(piece_id, slot);
+        let whole = self.span(piece_id, replica);
         let first = run.trailing_zeros() as u8;
         let span = Span {
             first,
@@ -92,21 +92,21 @@ impl Mirror {
             .piece_data(piece_id)
             .advance(usize::from(first - whole.first) * BLOCK);
         let piece = &mut self.pieces[piece_id];
-        piece.sent = 1 << slot;
+        piece.sent = 1 << replica;
         piece.out = 1;
-        piece.tried |= 1 << slot;
+        piece.tried |= 1 << replica;
         let request = Request::Read {
             span,
             raw: planted::on(Bug::AnswerBadBlock),
             view: self.view,
             data,
         };
-        self.send_slot(
+        self.send_replica(
             chunk_no,
-            slot,
+            replica,
             Purpose::Piece {
                 piece: piece_id,
-                slot,
+                replica,
             },
             request,
             out,
@@ -184,15 +184,15 @@ impl Mirror {
     fn least_loaded_with(&self, chunk_no: ChunkNo, mut candidates: u8, far: u32) -> Option<u8> {
         let mut best: Option<(u32, u8)> = None;
         while candidates != 0 {
-            let slot = candidates.trailing_zeros() as u8;
+            let replica = candidates.trailing_zeros() as u8;
             candidates &= candidates - 1;
-            let disk = &self.disks[usize::from(self.chunks[chunk_no].slots[usize::from(slot)].disk)];
+            let disk = &self.disks[usize::from(self.chunks[chunk_no].replicas[usize::from(replica)].disk)];
             let load = disk.out + disk.direct + disk.handicap(far);
             if best.is_none_or(|(least, _)| load < least) {
-                best = Some((load, slot));
+                best = Some((load, replica));
             }
         }
-        best.map(|(_, slot)| slot)
+        best.map(|(_, replica)| replica)
     }
 
     /// Handles the answer for the first run that a piece lacks.
@@ -297,15 +297,15 @@ impl Mirror {
         let turn = piece.turn;
         let mut ask = piece.need & !lost & !piece.sent;
         while ask != 0 {
-            let slot = ask.trailing_zeros() as u8;
+            let replica = ask.trailing_zeros() as u8;
             ask &= ask - 1;
-            self.pieces[piece_id].sent |= 1 << slot;
+            self.pieces[piece_id].sent |= 1 << replica;
             let purpose = Purpose::Confirm {
                 piece: piece_id,
-                slot,
+                replica,
                 turn,
             };
-            self.send_slot(chunk_no, slot, purpose, Request::Confirm, out);
+            self.send_replica(chunk_no, replica, purpose, Request::Confirm, out);
         }
     }
 
@@ -319,7 +319,7 @@ impl Mirror {
     ) {
         let Purpose::Confirm {
             piece: piece_id,
-            slot,
+            replica,
             turn,
         } = pending.purpose
         else {
@@ -330,8 +330,8 @@ impl Mirror {
             return;
         }
         let chunk_no = piece.chunk;
-        let (chunk, bit) = (&self.chunks[chunk_no], 1 << slot);
-        let present = chunk.slots[usize::from(slot)].incarnation == pending.incarnation;
+        let (chunk, bit) = (&self.chunks[chunk_no], 1 << replica);
+        let present = chunk.replicas[usize::from(replica)].incarnation == pending.incarnation;
         let good = present && chunk.lost & bit == 0 && reply == Some(Reply::Done);
         if present {
             self.pieces[piece_id].sent &= !bit;
@@ -339,7 +339,7 @@ impl Mirror {
         if good {
             self.pieces[piece_id].need &= !bit;
         } else if let Some(Reply::Refused(status)) = reply {
-            self.slot_refused(chunk_no, slot, pending.incarnation, status, out);
+            self.replica_refused(chunk_no, replica, pending.incarnation, status, out);
         }
         self.recheck_piece(piece_id, out);
     }

@@ -32,8 +32,8 @@ impl Mirror {
         }
     }
 
-    fn send_to(&mut self, piece_id: PieceId, slots: u8, out: &mut Vec<Effect>) {
-        if slots == 0 {
+    fn send_to(&mut self, piece_id: PieceId, replicas: u8, out: &mut Vec<Effect>) {
+        if replicas == 0 {
             return;
         }
         if self.pieces[piece_id].version == Version::ZERO {
@@ -42,13 +42,13 @@ impl Mirror {
             self.writes.add(&mut self.pieces, piece_id);
         }
         let data = self.piece_data(piece_id);
-        let mut left = slots;
+        let mut left = replicas;
         while left != 0 {
-            let slot = left.trailing_zeros() as u8;
+            let replica = left.trailing_zeros() as u8;
             left &= left - 1;
-            let span = self.span(piece_id, slot);
+            let span = self.span(piece_id, replica);
             let piece = &mut self.pieces[piece_id];
-            piece.sent |= 1 << slot;
+            piece.sent |= 1 << replica;
             piece.out += 1;
             let request = if piece.kind == PieceKind::Zero {
                 Request::Zero {
@@ -81,12 +81,12 @@ impl Mirror {
                 }
             };
             let chunk = piece.chunk;
-            self.send_slot(
+            self.send_replica(
                 chunk,
-                slot,
+                replica,
                 Purpose::Piece {
                     piece: piece_id,
-                    slot,
+                    replica,
                 },
                 request,
                 out,
@@ -152,7 +152,7 @@ impl Mirror {
                 // is lost or its promotion is undecided, the control state may still drop that one instead.
                 let (holds, fulls) = (have & in_sync & !lost, refused & !lost);
                 if holds != 0 && fulls != 0 {
-                    self.lose_slots(chunk_no, fulls, ReplicaFault::NoSpace);
+                    self.lose_replicas(chunk_no, fulls, ReplicaFault::NoSpace);
                 }
                 return;
             }
@@ -196,14 +196,14 @@ impl Mirror {
             self.flushes.note_zeros(self.pieces[piece_id].version);
             self.sweep_later(chunk_no, region);
         }
-        if let Some(slot) = self.chunks[chunk_no].sole()
+        if let Some(replica) = self.chunks[chunk_no].sole()
             && !planted::on(Bug::SoleCopyUnflushed)
         {
             if self.chunks[chunk_no].readable() == 0 {
                 // The replica was lost after it answered, perhaps with the write. It gets the write again on its return.
                 return self.unwritten(piece_id);
             }
-            let disk = self.chunks[chunk_no].slots[usize::from(slot)].disk;
+            let disk = self.chunks[chunk_no].replicas[usize::from(replica)].disk;
             let want = self.flushes.seq();
             // The disk may already have flushed the write while the piece waited for a replica that is now dropped.
             if !self.disks[usize::from(disk)].is_flushed(want) {

@@ -1,9 +1,9 @@
 //! A chunk and its replicas: as committed, and as this owner knows them.
 //!
-//! Each replica has a slot. `derive` computes masks of slots whenever a slot changes; bit `i` stands for slot
-//! `i`.
+//! Each replica has a number in its chunk, which another one gets when it is gone. `derive` computes masks of replicas whenever one
+//! changes; bit `i` stands for the replica with the number `i`.
 
-use crate::config::{SLOTS_MAX, SlotPast, SlotState};
+use crate::config::{REPLICAS_MAX, ReplicaPast, ReplicaState};
 use crate::ids::{BootId, EXTENTS_PER_REGION, PowerId};
 use crate::planted::{self, Bug};
 
@@ -68,11 +68,11 @@ pub(crate) struct LastRepair {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Slot {
+pub(crate) struct Replica {
     pub(crate) used: bool,
     pub(crate) disk: u16,
     pub(crate) incarnation: u32,
-    pub(crate) state: SlotState,
+    pub(crate) state: ReplicaState,
     /// Boot and power cycle of its disk when the replica was last trusted.
     pub(crate) boot: BootId,
     pub(crate) power: PowerId,
@@ -109,16 +109,16 @@ pub(crate) struct Slot {
     pub(crate) rotten: bool,
     /// The chunk's former content is lost, so the replica is usable only after all its regions are given up.
     pub(crate) begins_lost: bool,
-    pub(crate) past: SlotPast,
+    pub(crate) past: ReplicaPast,
 }
 
-impl Default for Slot {
+impl Default for Replica {
     fn default() -> Self {
-        Slot {
+        Replica {
             used: false,
             disk: 0,
             incarnation: 0,
-            state: SlotState::Stale,
+            state: ReplicaState::Stale,
             boot: BootId::default(),
             power: PowerId::default(),
             recorded: BootId::default(),
@@ -142,15 +142,15 @@ impl Default for Slot {
             last_repair: LastRepair::default(),
             rotten: false,
             begins_lost: false,
-            past: SlotPast::default(),
+            past: ReplicaPast::default(),
         }
     }
 }
 
-impl Slot {
+impl Replica {
     /// A replica as committed, of which nothing else is known yet.
-    pub(crate) fn of(committed: &crate::config::Slot, disk: u16) -> Self {
-        Slot {
+    pub(crate) fn of(committed: &crate::config::Replica, disk: u16) -> Self {
+        Replica {
             used: true,
             begins_lost: committed.lost,
             past: committed.past,
@@ -160,12 +160,12 @@ impl Slot {
             boot: committed.boot,
             power: committed.power,
             recorded: committed.boot,
-            lost: if committed.state == SlotState::InSync {
+            lost: if committed.state == ReplicaState::InSync {
                 ReplicaFault::Disk
             } else {
                 ReplicaFault::No
             },
-            ..Slot::default()
+            ..Replica::default()
         }
     }
 }
@@ -199,7 +199,7 @@ impl Shortcut {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chunk {
-    pub(crate) slots: [Slot; SLOTS_MAX],
+    pub(crate) replicas: [Replica; REPLICAS_MAX],
     pub(crate) ready: bool,
     /// The chunk has been ready under this owner, so it may hold acknowledged writes.
     pub(crate) served: bool,
@@ -229,7 +229,7 @@ pub(crate) struct Chunk {
     pub(crate) turn: u8,
     /// No resync starts before this time.
     pub(crate) pause_until: u64,
-    // Masks of slots, derived from the slots.
+    // These masks are derived from the replicas.
     pub(crate) in_sync: u8,
     pub(crate) lost: u8,
     pub(crate) pending: u8,
@@ -239,7 +239,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Derives the masks from the slots. `is_sealed` tells whether the disk with a given index is sealed.
+    /// Derives the masks from the replicas. `is_sealed` tells whether the disk with a given index is sealed.
     pub(crate) fn derive(&mut self, is_sealed: impl Fn(u16) -> bool) {
         (
             self.in_sync,
@@ -249,15 +249,20 @@ impl Chunk {
             self.reachable,
             self.copies,
         ) = (0, 0, 0, 0, 0, 0);
-        for (slot_no, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.used) {
-            let bit = 1u8 << slot_no;
+        for (replica_no, replica) in self
+            .replicas
+            .iter()
+            .enumerate()
+            .filter(|(_, replica)| replica.used)
+        {
+            let bit = 1u8 << replica_no;
             let when = |is: bool| if is { bit } else { 0 };
             self.copies += 1;
-            self.in_sync |= when(slot.state == SlotState::InSync);
-            self.lost |= when(slot.lost != ReplicaFault::No);
-            self.pending |= when(slot.pending);
-            self.active |= when(slot.active);
-            self.reachable |= when(slot.present && is_sealed(slot.disk));
+            self.in_sync |= when(replica.state == ReplicaState::InSync);
+            self.lost |= when(replica.lost != ReplicaFault::No);
+            self.pending |= when(replica.pending);
+            self.active |= when(replica.active);
+            self.reachable |= when(replica.present && is_sealed(replica.disk));
         }
     }
 
@@ -271,17 +276,17 @@ impl Chunk {
         }
     }
 
-    /// The slots required for a write to the region, and the subset that is not lost.
+    /// The replicas required for a write to the region, and the subset that is not lost.
     #[inline]
     pub(crate) fn targets(&self, region: u8) -> (u8, u8) {
         let mut need = self.in_sync | self.pending;
         if self.active != 0 {
             let mut left = self.active;
             while left != 0 {
-                let slot = left.trailing_zeros();
+                let replica = left.trailing_zeros();
                 left &= left - 1;
-                if self.slots[slot as usize].clean >> region & 1 != 0 {
-                    need |= 1 << slot;
+                if self.replicas[replica as usize].clean >> region & 1 != 0 {
+                    need |= 1 << replica;
                 }
             }
         }
@@ -291,7 +296,7 @@ impl Chunk {
         (need, need & !self.lost)
     }
 
-    /// Slots of replicas that can be read.
+    /// The replicas that can be read.
     #[inline]
     pub(crate) fn readable(&self) -> u8 {
         self.in_sync & !self.lost
@@ -299,15 +304,17 @@ impl Chunk {
 
     /// Whether an in-sync replica whose disk was lost is waited for instead of dropped. That is so while all trusted
     /// replicas are suspect: it may have records that they lost.
-    pub(crate) fn awaits(&self, slot: &Slot) -> bool {
-        let is_suspect = |slot_no: u8| self.slots[usize::from(slot_no)].suspect;
-        slot.lost == ReplicaFault::Disk && self.unsettled != 0 && slots(self.readable()).all(is_suspect)
+    pub(crate) fn awaits(&self, replica: &Replica) -> bool {
+        let is_suspect = |replica_no: u8| self.replicas[usize::from(replica_no)].suspect;
+        replica.lost == ReplicaFault::Disk
+            && self.unsettled != 0
+            && replicas_in(self.readable()).all(is_suspect)
     }
 
-    /// Slots of rebuilding replicas that are equal in the region.
+    /// The rebuilding replicas that are equal in the region.
     pub(crate) fn equal(&self, region: u8) -> u8 {
-        slots_where(self.active & !self.lost, |slot| {
-            self.slots[usize::from(slot)].clean >> region & 1 != 0
+        replicas_where(self.active & !self.lost, |replica| {
+            self.replicas[usize::from(replica)].clean >> region & 1 != 0
         })
     }
 
@@ -316,7 +323,7 @@ impl Chunk {
         tried != 0 && self.readable() != 0 && self.in_sync & !tried == 0
     }
 
-    /// The slot of the only in-sync replica, if the chunk should have more.
+    /// The only in-sync replica, if the chunk should have more.
     #[inline]
     pub(crate) fn sole(&self) -> Option<u8> {
         (self.copies > 1 && self.in_sync.count_ones() == 1).then(|| self.in_sync.trailing_zeros() as u8)
@@ -324,10 +331,10 @@ impl Chunk {
 
     /// Regions that some rebuilding replica still lacks.
     pub(crate) fn unclean_regions(&self) -> u64 {
-        self.slots
+        self.replicas
             .iter()
-            .filter(|slot| slot.active)
-            .fold(0, |regions, slot| regions | !slot.clean)
+            .filter(|replica| replica.active)
+            .fold(0, |regions, replica| regions | !replica.clean)
     }
 
     /// Regions that need a resync, excluding those that only await a background comparison.
@@ -346,26 +353,27 @@ impl Chunk {
     }
 
     /// Whether the replica is being rebuilt and equal everywhere.
-    pub(crate) fn is_complete(&self, slot_no: usize) -> bool {
-        let slot = &self.slots[slot_no];
-        let rebuilding = slot.used && slot.state == SlotState::Rebuilding && slot.lost == ReplicaFault::No;
-        rebuilding && slot.active && slot.clean == !0 && self.ready && self.unsettled == 0
+    pub(crate) fn is_complete(&self, replica_no: usize) -> bool {
+        let replica = &self.replicas[replica_no];
+        let rebuilding =
+            replica.used && replica.state == ReplicaState::Rebuilding && replica.lost == ReplicaFault::No;
+        rebuilding && replica.active && replica.clean == !0 && self.ready && self.unsettled == 0
     }
 
     /// The chunk's contribution to the volume's counts.
     pub(crate) fn tally(&self) -> Tally<u16> {
         let mut tally = Tally::<u16>::default();
-        for slot in self.slots.iter().filter(|slot| slot.used) {
-            match slot.state {
-                SlotState::InSync if slot.lost == ReplicaFault::No => tally.in_sync += 1,
-                SlotState::InSync => tally.lost += 1,
-                SlotState::Stale => tally.stale += 1,
-                SlotState::Rebuilding => {
+        for replica in self.replicas.iter().filter(|replica| replica.used) {
+            match replica.state {
+                ReplicaState::InSync if replica.lost == ReplicaFault::No => tally.in_sync += 1,
+                ReplicaState::InSync => tally.lost += 1,
+                ReplicaState::Stale => tally.stale += 1,
+                ReplicaState::Rebuilding => {
                     tally.rebuilding += 1;
-                    tally.unequal += (!slot.clean).count_ones() as u16;
+                    tally.unequal += (!replica.clean).count_ones() as u16;
                     let extents = self
                         .shortcut
-                        .extents_in(!slot.clean)
+                        .extents_in(!replica.clean)
                         .try_into()
                         .unwrap_or(u16::MAX);
                     tally.extents = tally.extents.saturating_add(extents);
@@ -385,14 +393,14 @@ impl LastRepair {
     }
 }
 
-/// The slots of a mask for which `is` holds.
-pub(crate) fn slots_where(mask: u8, is: impl Fn(u8) -> bool) -> u8 {
-    slots(mask)
-        .filter(|&slot| is(slot))
-        .fold(0, |those, slot| those | 1 << slot)
+/// The replicas of a mask for which `is` holds.
+pub(crate) fn replicas_where(mask: u8, is: impl Fn(u8) -> bool) -> u8 {
+    replicas_in(mask)
+        .filter(|&replica| is(replica))
+        .fold(0, |those, replica| those | 1 << replica)
 }
 
-/// The slots of a mask.
-pub(crate) fn slots(mask: u8) -> impl Iterator<Item = u8> {
-    (0..SLOTS_MAX as u8).filter(move |slot| mask >> slot & 1 != 0)
+/// The numbers of the replicas in a mask.
+pub(crate) fn replicas_in(mask: u8) -> impl Iterator<Item = u8> {
+    (0..REPLICAS_MAX as u8).filter(move |replica| mask >> replica & 1 != 0)
 }

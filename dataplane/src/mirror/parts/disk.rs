@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
-use super::chunk::Slot;
+use super::chunk::Replica;
 use super::index::ChunkNo;
 use super::limits::FULL;
 use super::set::ChunkSet;
@@ -130,7 +130,7 @@ pub(crate) struct Disk {
     pub(crate) stable: Version,
     /// The disk was lost while it had acknowledged, unflushed writes.
     pub(crate) lost_unflushed: bool,
-    /// Chunk and incarnation of its replicas that may be old copies without a slot. They may get one again.
+    /// Chunk and incarnation of its replicas that may be old copies outside of the configuration. They may return to it.
     pub(crate) unassigned: BTreeSet<(ChunkNo, u32)>,
     pub(crate) room: Room,
 }
@@ -286,15 +286,15 @@ impl Found {
         self.marked.sort_unstable_by_key(|held| held.chunk.key.chunk);
     }
 
-    pub(crate) fn tell(&self, chunk_no: ChunkNo, slot: &mut Slot) {
+    pub(crate) fn tell(&self, chunk_no: ChunkNo, replica: &mut Replica) {
         // A `begins_lost` replica counts as missing, because it is unknown how many of its regions were given up.
-        slot.present = self.held.contains(chunk_no) && !slot.begins_lost;
+        replica.present = self.held.contains(chunk_no) && !replica.begins_lost;
         if let Ok(at) = self
             .marked
             .binary_search_by_key(&chunk_no.0, |held| held.chunk.key.chunk)
         {
-            (slot.doubtful, slot.suspect) = (self.marked[at].doubtful, self.marked[at].suspect);
-            slot.last_write = if slot.doubtful != 0 { self.seq } else { 0 };
+            (replica.doubtful, replica.suspect) = (self.marked[at].doubtful, self.marked[at].suspect);
+            replica.last_write = if replica.doubtful != 0 { self.seq } else { 0 };
         }
     }
 }

@@ -67,17 +67,17 @@ pub(crate) struct Piece {
     pub(crate) count: u8,
     pub(crate) kind: PieceKind,
     pub(crate) stage: Stage,
-    /// Slots whose answer is required and missing.
+    /// Replicas whose answer is required and missing.
     pub(crate) need: u8,
-    /// Slots with an outstanding request.
+    /// Replicas with an outstanding request.
     pub(crate) sent: u8,
-    /// Slots that have acknowledged it.
+    /// Replicas that have acknowledged it.
     pub(crate) acked: u8,
-    /// Slots that had no space for it.
+    /// Replicas that had no space for it.
     pub(crate) no_space: u8,
     /// Number of outstanding requests, including those to replicas that were replaced.
     pub(crate) out: u8,
-    /// Slots that a read was tried at.
+    /// Replicas that a read was tried at.
     pub(crate) tried: u8,
     pub(crate) bad: BlockMask,
     pub(crate) lost: BlockMask,

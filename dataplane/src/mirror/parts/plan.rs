@@ -20,7 +20,7 @@ use crate::planted::{self, Bug};
 use crate::replica::{ExtentDigest, ExtentImage, Sum};
 
 /// Limit of replicas that take part.
-pub(crate) const VIEWS_MAX: usize = crate::config::SLOTS_MAX;
+pub(crate) const VIEWS_MAX: usize = crate::config::REPLICAS_MAX;
 
 /// One replica's view of the extent.
 #[derive(Clone, Copy, Debug)]

@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
     },
     Create {
         chunk: ChunkNo,
-        slot: u8,
+        replica: u8,
         /// Progress of a `begins_lost` replica: the number of regions given up, plus one for the final `CreateChunk`.
         lost: u8,
     },
@@ -32,17 +32,17 @@ pub(crate) enum Purpose {
     Tell,
     Piece {
         piece: PieceId,
-        slot: u8,
+        replica: u8,
     },
     Edge {
         piece: PieceId,
-        slot: u8,
+        replica: u8,
         edge: u8,
     },
     /// A read of a column, or of a base from the replica with this index in its list. `edge` is zero unless it is for a write.
     Base {
         piece: PieceId,
-        slot: u8,
+        replica: u8,
         edge: u8,
     },
     /// An abandoned edge read. It may still write to this pair of blocks.
@@ -51,7 +51,7 @@ pub(crate) enum Purpose {
     },
     Confirm {
         piece: PieceId,
-        slot: u8,
+        replica: u8,
         turn: u32,
     },
     Task {
@@ -106,7 +106,7 @@ pub(crate) enum JobStep {
     /// A change of a replica's records.
     Change {
         chunk: ChunkNo,
-        slot: u8,
+        replica: u8,
     },
     /// A flush or guard of a replica.
     Replica,
@@ -124,59 +124,59 @@ pub(crate) enum HomeStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Digest {
-        slot: u8,
+        replica: u8,
     },
     /// A map or a summary.
     Summary {
-        slot: u8,
+        replica: u8,
     },
     Read {
-        slot: u8,
+        replica: u8,
         extent: u8,
         first: u8,
         count: u8,
     },
     /// A read of an extent into this place of the task's memory, to compare its bytes.
     Compare {
-        slot: u8,
+        replica: u8,
         place: u8,
     },
     /// A read for the hash pass.
     Hash {
-        slot: u8,
+        replica: u8,
         extent: u8,
     },
     Merge {
-        slot: u8,
+        replica: u8,
     },
     Install {
-        slot: u8,
+        replica: u8,
     },
     Flush {
-        slot: u8,
+        replica: u8,
         covers: u64,
     },
     Settle {
-        slot: u8,
+        replica: u8,
     },
     GiveUp {
-        slot: u8,
+        replica: u8,
     },
 }
 
 impl Step {
-    pub(crate) fn slot(self) -> u8 {
+    pub(crate) fn replica(self) -> u8 {
         match self {
-            Step::Digest { slot }
-            | Step::Summary { slot }
-            | Step::Read { slot, .. }
-            | Step::Compare { slot, .. }
-            | Step::Hash { slot, .. }
-            | Step::Merge { slot }
-            | Step::Install { slot }
-            | Step::Flush { slot, .. }
-            | Step::Settle { slot }
-            | Step::GiveUp { slot } => slot,
+            Step::Digest { replica }
+            | Step::Summary { replica }
+            | Step::Read { replica, .. }
+            | Step::Compare { replica, .. }
+            | Step::Hash { replica, .. }
+            | Step::Merge { replica }
+            | Step::Install { replica }
+            | Step::Flush { replica, .. }
+            | Step::Settle { replica }
+            | Step::GiveUp { replica } => replica,
         }
     }
 

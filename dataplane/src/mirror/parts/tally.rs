@@ -30,7 +30,7 @@ pub(crate) struct Tally<T> {
     pub(crate) unavailable: T,
     /// Chunks that are not ready.
     pub(crate) unready: T,
-    /// Chunks with fewer in-sync replicas than slots.
+    /// Chunks with fewer in-sync replicas than they should have.
     pub(crate) degraded: T,
     /// Of these, chunks with one.
     pub(crate) exposed: T,

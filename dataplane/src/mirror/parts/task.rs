@@ -7,7 +7,7 @@ use crate::memory::Arena;
 use crate::replica::{ExtentDigest, Reply, View};
 use crate::stripe::{Record, Urge};
 
-use super::chunk::slots_where;
+use super::chunk::replicas_where;
 use super::index::ChunkNo;
 use super::plan::{Plan, VIEWS_MAX};
 use super::requests::Step;
@@ -171,7 +171,7 @@ pub(crate) struct Task {
     pub(crate) undo: bool,
     /// Bad data of an in-sync replica was repaired.
     pub(crate) last_repair: bool,
-    /// For each slot the first bad block that is being repaired.
+    /// For each replica the first bad block that is being repaired.
     pub(crate) repairing: [Option<(u16, u8)>; VIEWS_MAX],
     pub(crate) in_doubt: u8,
     /// Members whose region is marked as given up.
@@ -201,7 +201,7 @@ pub(crate) struct Task {
     pub(crate) has_zeros: bool,
     /// The records to remove at the end, by extent and epoch.
     pub(crate) removals: Vec<(u8, Version)>,
-    /// Epoch, slot and extent of the records that only an old copy has, or that were removed elsewhere, newest first.
+    /// Epoch, replica and extent of the records that only an old copy has, or that were removed elsewhere, newest first.
     pub(crate) leftovers: Vec<(Version, u8, u8)>,
     pub(crate) survey: Survey,
     /// A record stays with a bad block, as when a crash has interrupted its removal.
@@ -225,7 +225,7 @@ pub(crate) struct Comparison {
     pub(crate) done: u16,
     /// Of these, the extents that have a divergence.
     pub(crate) diverged: u16,
-    /// What is being read: extent and slot, by the place in the task's memory.
+    /// What is being read: extent and replica, by the place in the task's memory.
     pub(crate) reads: Vec<(u8, u8)>,
     /// The blocks that a correction replaces: extent, block, and the index of the correction.
     pub(crate) corrected: Vec<(usize, usize, usize)>,
@@ -243,8 +243,8 @@ impl Task {
     }
 
     /// A member's digest of an extent.
-    pub(crate) fn digest(&self, slot: u8, extent_no: usize) -> &ExtentDigest {
-        let digests = self.digests[usize::from(slot)].as_ref();
+    pub(crate) fn digest(&self, replica: u8, extent_no: usize) -> &ExtentDigest {
+        let digests = self.digests[usize::from(replica)].as_ref();
         &digests.expect("every member has answered")[extent_no]
     }
 
@@ -302,7 +302,7 @@ impl Task {
                 .is_some_and(|digest| digest.iter().any(|extent| extent.bad & extent.image.valid != 0)),
             _ => false,
         };
-        slots_where(self.members & !(1 << step.slot()), lacks)
+        replicas_where(self.members & !(1 << step.replica()), lacks)
     }
 }
 

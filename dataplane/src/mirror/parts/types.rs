@@ -252,7 +252,7 @@ pub struct BlockPlace {
 pub struct Divergence {
     /// The block.
     pub place: BlockPlace,
-    /// What each replica has, in the order of their slots.
+    /// What each replica has, in the order of their numbers.
     pub copies: Vec<(DiskUuid, Box<[u8; BLOCK]>)>,
 }
 
@@ -379,7 +379,7 @@ pub struct MirrorStatus {
     /// Chunks that are not ready, including unavailable ones. The rest are prepared on first access or in the
     /// background.
     pub unready: u32,
-    /// Some chunk has fewer in-sync replicas than slots.
+    /// Some chunk has fewer in-sync replicas than it should have.
     pub degraded: bool,
     /// Chunks that should have more replicas, but have only one that is in sync and reachable.
     pub exposed: u32,

@@ -12,7 +12,7 @@
 //! A thorough task also compares the other extents. A difference there is a divergence (`verify`).
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
-use crate::mirror::parts::chunk::{slots, slots_where};
+use crate::mirror::parts::chunk::{replicas_in, replicas_where};
 use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
 use crate::mirror::parts::requests::Step;
@@ -28,20 +28,20 @@ fn record(task: &Task, extent_no: usize) -> ExtentImage {
 }
 
 /// A block as a member has returned it, if it was read and is good.
-fn block(task: &Task, slot: u8, extent_no: usize, block_no: usize) -> Option<&[u8; BLOCK]> {
-    let place = (task.bytes.reads.iter()).position(|&read| read == (extent_no as u8, slot))?;
+fn block(task: &Task, replica: u8, extent_no: usize, block_no: usize) -> Option<&[u8; BLOCK]> {
+    let place = (task.bytes.reads.iter()).position(|&read| read == (extent_no as u8, replica))?;
     let bytes = task
         .memory
         .as_ref()?
         .bytes(place * BLOCKS_PER_EXTENT + block_no, 1);
-    (bytes.try_into().ok()).filter(|_| task.digest(slot, extent_no).bad >> block_no & 1 == 0)
+    (bytes.try_into().ok()).filter(|_| task.digest(replica, extent_no).bad >> block_no & 1 == 0)
 }
 
 /// Plans to send a block to these members.
 fn send(plan: &mut Plan, block_no: usize, source: Source, members: u8) {
     plan.source[block_no] = source;
-    for slot in slots(members) {
-        *plan.install[usize::from(slot)].get_or_insert(0) |= 1 << block_no;
+    for replica in replicas_in(members) {
+        *plan.install[usize::from(replica)].get_or_insert(0) |= 1 << block_no;
     }
 }
 
@@ -49,9 +49,9 @@ impl Mirror {
     /// Whether the in-sync replicas of an extent may differ under equal records, for a known reason.
     fn is_doubtful(&self, task: &Task, extent_no: usize) -> bool {
         let chunk = &self.chunks[task.chunk];
-        let heard = |slot: u8| self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].stable;
+        let heard = |replica: u8| self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].stable;
         // What one replica has heard holds for all. A disk forgets it when it is closed.
-        let stable = || slots(task.in_sync).map(heard).max().unwrap_or_default();
+        let stable = || replicas_in(task.in_sync).map(heard).max().unwrap_or_default();
         task.in_doubt & task.in_sync != 0
             || chunk.unsettled >> task.region & 1 != 0
                 && record(task, extent_no).version > stable().max(self.flushes.stable())
@@ -90,7 +90,7 @@ impl Mirror {
         for extent_no in 0..EXTENTS_PER_REGION {
             let members = self.to_read(&self.tasks[task_id], extent_no);
             if reads.len() + members.count_ones() as usize <= EXTENTS_PER_REGION {
-                reads.extend(slots(members).map(|slot| (extent_no as u8, slot)));
+                reads.extend(replicas_in(members).map(|replica| (extent_no as u8, replica)));
             }
         }
         if reads.is_empty() {
@@ -100,11 +100,11 @@ impl Mirror {
             return self.postpone(task_id);
         }
         self.tasks[task_id].stage = Stage::Comparing;
-        for (place, &(extent_no, slot)) in reads.iter().enumerate() {
+        for (place, &(extent_no, replica)) in reads.iter().enumerate() {
             let task = &self.tasks[task_id];
             let request = Request::Read {
                 span: Span {
-                    chunk: self.chunk_ref(task.chunk, slot),
+                    chunk: self.chunk_ref(task.chunk, replica),
                     extent: task.extent(extent_no.into()),
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
@@ -114,7 +114,7 @@ impl Mirror {
                 data: self.page(task_id, place, 0),
             };
             let place = place as u8;
-            self.send_step(task_id, Step::Compare { slot, place }, slot, request, out);
+            self.send_step(task_id, Step::Compare { replica, place }, replica, request, out);
         }
         self.tasks[task_id].bytes.reads = reads;
     }
@@ -122,8 +122,8 @@ impl Mirror {
     /// Handles a read. `missing`: the blocks that it has not returned.
     pub(super) fn read_to_compare(&mut self, task_id: TaskId, place: usize, missing: BlockMask) {
         let task = &mut self.tasks[task_id];
-        let (extent_no, slot) = task.bytes.reads[place];
-        let digest = task.digest(slot, extent_no.into());
+        let (extent_no, replica) = task.bytes.reads[place];
+        let digest = task.digest(replica, extent_no.into());
         let expected = digest.image.valid & !digest.bad;
         task.surprised |= missing & expected != 0;
         self.spend(task_id, u64::from(expected.count_ones()) * BLOCK as u64);
@@ -162,11 +162,12 @@ impl Mirror {
     fn judge_block(&mut self, task_id: TaskId, extent_no: usize, block_no: usize) {
         let task = &self.tasks[task_id];
         let chunk = &self.chunks[task.chunk];
-        let bytes = |slot: u8| block(task, slot, extent_no, block_no);
-        let read = slots_where(task.members, |slot| bytes(slot).is_some());
-        let rank = |&slot: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> slot & 1);
+        let bytes = |replica: u8| block(task, replica, extent_no, block_no);
+        let read = replicas_where(task.members, |replica| bytes(replica).is_some());
+        let rank =
+            |&replica: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> replica & 1);
         let current = task.in_sync | chunk.equal(task.region);
-        let Some(best) = slots(read & current).min_by_key(rank) else {
+        let Some(best) = replicas_in(read & current).min_by_key(rank) else {
             return;
         };
         let place = BlockPlace {
@@ -180,27 +181,27 @@ impl Mirror {
         };
         let (kind, crc) = task.plans[extent_no].image.sum(block_no);
         let applies = |Correction { divergence, kept }: &Correction| {
-            let is_known = |slot| (divergence.copies.iter()).any(|(_, copy)| bytes(slot) == Some(copy));
+            let is_known = |replica| (divergence.copies.iter()).any(|(_, copy)| bytes(replica) == Some(copy));
             divergence.place == place
                 && kind.of(&divergence.copies[*kept].1[..]) == crc
-                && slots(read & !excused | 1 << best).all(is_known)
+                && replicas_in(read & !excused | 1 << best).all(is_known)
         };
         if let Some(n) = task.corrections.iter().rposition(applies) {
             let task = &mut self.tasks[task_id];
             task.bytes.corrected.push((extent_no, block_no, n));
             return send(&mut task.plans[extent_no], block_no, Source::Given, task.members);
         }
-        let differing = slots_where(read & !(1 << best), |slot| bytes(slot) != bytes(best));
+        let differing = replicas_where(read & !(1 << best), |replica| bytes(replica) != bytes(best));
         if differing == 0 {
             return;
         }
-        let copy = |slot: u8| {
-            let disk = self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].uuid;
-            Some((disk, Box::new(*bytes(slot)?)))
+        let copy = |replica: u8| {
+            let disk = self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].uuid;
+            Some((disk, Box::new(*bytes(replica)?)))
         };
         let divergence = (differing & !excused != 0).then(|| Divergence {
             place,
-            copies: slots(read & !excused).filter_map(copy).collect(),
+            copies: replicas_in(read & !excused).filter_map(copy).collect(),
         });
         // What the task has copied may have come from the wrong side.
         let copied = match differing & excused & task.in_sync {
@@ -227,7 +228,7 @@ impl Mirror {
         for extent_no in 0..EXTENTS_PER_REGION {
             let task = &self.tasks[task_id];
             let Plan { image, install, .. } = task.plans[extent_no];
-            let differs = slots(task.in_sync).any(|slot| install[usize::from(slot)].is_some());
+            let differs = replicas_in(task.in_sync).any(|replica| install[usize::from(replica)].is_some());
             let is_unproven = is_absent
                 && image.valid != 0
                 && image.version <= task.version_before
@@ -236,8 +237,8 @@ impl Mirror {
             if differs || is_unproven {
                 let task = &mut self.tasks[task_id];
                 task.plans[extent_no].changed = true;
-                for slot in slots(task.members) {
-                    task.plans[extent_no].install[usize::from(slot)].get_or_insert(0);
+                for replica in replicas_in(task.members) {
+                    task.plans[extent_no].install[usize::from(replica)].get_or_insert(0);
                 }
             }
         }

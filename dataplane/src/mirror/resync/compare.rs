@@ -3,7 +3,7 @@
 mod removed;
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use crate::mirror::parts::requests::Step;
@@ -32,8 +32,8 @@ impl Mirror {
         }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
-        for slot in slots(task.members) {
-            views_at[n] = slot;
+        for replica in replicas_in(task.members) {
+            views_at[n] = replica;
             n += 1;
         }
         // What a snapshot shows was durable before the snapshot existed, so it cannot be torn.
@@ -53,25 +53,26 @@ impl Mirror {
         for extent_no in 0..EXTENTS_PER_REGION {
             let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
                 (i < n).then(|| {
-                    let slot = usize::from(views_at[i]);
-                    let there = &self.chunks[chunk_no].slots[slot];
+                    let replica = usize::from(views_at[i]);
+                    let there = &self.chunks[chunk_no].replicas[replica];
                     View {
-                        digest: &task.digests[slot].as_ref().expect("every member has answered")[extent_no],
-                        in_sync: task.in_sync >> slot & 1 != 0,
+                        digest: &task.digests[replica].as_ref().expect("every member has answered")
+                            [extent_no],
+                        in_sync: task.in_sync >> replica & 1 != 0,
                         whole: there.active && there.clean >> task.region & 1 != 0,
-                        suspect: task.suspect >> slot & 1 != 0,
-                        in_doubt: task.in_doubt >> slot & 1 != 0,
+                        suspect: task.suspect >> replica & 1 != 0,
+                        in_doubt: task.in_doubt >> replica & 1 != 0,
                     }
                 })
             });
             let views: [View<'_>; VIEWS_MAX] =
                 std::array::from_fn(|i| views[i].or(views[0]).expect("a task has members"));
             let mut planned = plan(&views[..n], terms).expect("a task has an in-sync member");
-            // The plan is indexed by view. Translate its indexes to slots.
+            // The plan is indexed by view. Translate its indexes to the numbers of replicas.
             let (mut install, mut repairs) = ([None; VIEWS_MAX], 0);
-            for (i, (&slot, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
-                install[usize::from(slot)] = blocks;
-                repairs |= (planned.repairs >> i & 1) << slot;
+            for (i, (&replica, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
+                install[usize::from(replica)] = blocks;
+                repairs |= (planned.repairs >> i & 1) << replica;
             }
             (planned.install, planned.repairs) = (install, repairs);
             for source in &mut planned.source {
@@ -138,8 +139,9 @@ impl Mirror {
         }
         task.stage = Stage::Copying;
         let differs = |plan: &Plan| {
-            let changed = |slot| plan.install[usize::from(slot)].is_some() && plan.repairs >> slot & 1 == 0;
-            slots(task.in_sync).any(changed)
+            let changed =
+                |replica| plan.install[usize::from(replica)].is_some() && plan.repairs >> replica & 1 == 0;
+            replicas_in(task.in_sync).any(changed)
         };
         if task.plans.iter().any(differs) {
             // Block reads of the region and freeze the stable version until the replicas are equal. If this owner dies
@@ -157,13 +159,13 @@ impl Mirror {
         let task = &mut self.tasks[task_id];
         task.stage = Stage::GivingUp;
         let (chunk_no, region) = (task.chunk, task.region);
-        for slot in slots(members) {
+        for replica in replicas_in(members) {
             let request = Request::GiveUp {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 region,
                 undo,
             };
-            self.send_step(task_id, Step::GiveUp { slot }, slot, request, out);
+            self.send_step(task_id, Step::GiveUp { replica }, replica, request, out);
         }
     }
 }

@@ -55,7 +55,7 @@ impl Mirror {
             .fold(0, |all: BlockMask, blocks| all | blocks);
         self.tasks[task_id].reads_left[extent_no] = 0;
         let mut sources = plan.source.iter().filter(|&&source| source != Source::None);
-        if let Some(&source @ Source::Good(slot)) = sources.next()
+        if let Some(&source @ Source::Good(replica)) = sources.next()
             && sources.all(|&other| other == source)
             && is_scattered(wanted)
             && wanted == plan.image.valid
@@ -64,7 +64,7 @@ impl Mirror {
                 task_id,
                 extent_no,
                 (0, BLOCKS_PER_EXTENT as u8),
-                (slot, self.tasks[task_id].view()),
+                (replica, self.tasks[task_id].view()),
                 false,
                 out,
             );
@@ -80,16 +80,16 @@ impl Mirror {
             while end < BLOCKS_PER_EXTENT && wanted >> end & 1 != 0 && plan.source[end] == source {
                 end += 1;
             }
-            let (slot, raw) = match source {
-                Source::Good(slot) => (slot, false),
-                Source::Raw(slot) => (slot, true),
+            let (replica, raw) = match source {
+                Source::Good(replica) => (replica, false),
+                Source::Raw(replica) => (replica, true),
                 Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
             };
             self.read_run(
                 task_id,
                 extent_no,
                 (block_no as u8, (end - block_no) as u8),
-                (slot, self.tasks[task_id].view()),
+                (replica, self.tasks[task_id].view()),
                 raw,
                 out,
             );
@@ -106,14 +106,14 @@ impl Mirror {
         task_id: TaskId,
         extent_no: usize,
         (first, count): (u8, u8),
-        (slot, view): (u8, View),
+        (replica, view): (u8, View),
         raw: bool,
         out: &mut Vec<Effect>,
     ) {
         let task = &self.tasks[task_id];
         let request = Request::Read {
             span: Span {
-                chunk: self.chunk_ref(task.chunk, slot),
+                chunk: self.chunk_ref(task.chunk, replica),
                 extent: task.extent(extent_no),
                 first,
                 count,
@@ -124,12 +124,12 @@ impl Mirror {
         };
         self.tasks[task_id].reads_left[extent_no] += 1;
         let step = Step::Read {
-            slot,
+            replica,
             extent: extent_no as u8,
             first,
             count,
         };
-        self.send_step(task_id, step, slot, request, out);
+        self.send_step(task_id, step, replica, request, out);
     }
 
     pub(in crate::mirror) fn page(
@@ -149,7 +149,7 @@ impl Mirror {
         extent_no: usize,
         (first, count): (u8, u8),
         (holes, bad, crcs): (BlockMask, BlockMask, crate::replica::Crcs),
-        slot: u8,
+        replica: u8,
         out: &mut Vec<Effect>,
     ) {
         let task = &mut self.tasks[task_id];
@@ -164,7 +164,7 @@ impl Mirror {
                     .fill(0);
                 continue;
             }
-            let raw = plan.source[block_no] == Source::Raw(slot);
+            let raw = plan.source[block_no] == Source::Raw(replica);
             let wrong = holes >> block_no & 1 != 0
                 || bad >> block_no & 1 != 0 && !raw
                 || *crc != plan.image.crcs[block_no];
@@ -189,15 +189,15 @@ impl Mirror {
             self.counts.last_damaged =
                 Some((chunk_no.0, u32::from(extent) * BLOCKS_PER_EXTENT as u32 + block));
         }
-        for (slot, write) in plan.install.iter().enumerate() {
+        for (replica, write) in plan.install.iter().enumerate() {
             let Some(write) = *write else { continue };
-            let slot = slot as u8;
+            let replica = replica as u8;
             let (in_sync, repairs) = (
-                self.tasks[task_id].in_sync >> slot & 1 != 0,
-                plan.repairs >> slot & 1 != 0,
+                self.tasks[task_id].in_sync >> replica & 1 != 0,
+                plan.repairs >> replica & 1 != 0,
             );
             if write == plan.image.valid && !in_sync {
-                self.tasks[task_id].bytes.copied[extent_no] |= 1 << slot;
+                self.tasks[task_id].bytes.copied[extent_no] |= 1 << replica;
             }
             self.tasks[task_id].installed |= in_sync && !repairs;
             self.tasks[task_id].last_repair |= in_sync && repairs;
@@ -207,18 +207,18 @@ impl Mirror {
             self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
             let task = &self.tasks[task_id];
             let is_upper = task.epoch != Version::ZERO;
-            let digest = task.digests[usize::from(slot)].as_ref().filter(|_| is_upper);
+            let digest = task.digests[usize::from(replica)].as_ref().filter(|_| is_upper);
             let request = Request::Install {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 extent,
                 epoch: task.epoch,
-                ordered: is_upper && (in_sync || self.chunks[chunk_no].equal(region) >> slot & 1 != 0),
+                ordered: is_upper && (in_sync || self.chunks[chunk_no].equal(region) >> replica & 1 != 0),
                 bad: digest.map_or(0, |digest| digest[extent_no].bad),
                 image: plan.image,
                 write,
                 data: self.page(task_id, extent_no, 0),
             };
-            self.send_step(task_id, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { replica }, replica, request, out);
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::history::HEAD;
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::{Damage, Effect, Mirror};
 
@@ -68,7 +68,7 @@ impl Mirror {
             task.known.push((epoch, known));
         }
         // A replica that is away may have the block. If it is replaced, the block is recorded as lost, and reported then.
-        if slots(task.in_sync).count() >= usize::from(self.chunks[task.chunk].copies) {
+        if replicas_in(task.in_sync).count() >= usize::from(self.chunks[task.chunk].copies) {
             for (extent_no, blocks) in bad.into_iter().enumerate().filter(|(_, blocks)| *blocks != 0) {
                 self.report_record((task_id, extent_no), (epoch, blocks), out);
             }

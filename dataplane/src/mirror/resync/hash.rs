@@ -8,7 +8,7 @@
 //! was equal on all replicas at some moment. That is one state of the whole volume only if no guest writes meanwhile.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Stage, Work};
@@ -95,11 +95,11 @@ impl Mirror {
     /// Reads the region from the next member that has data in it, or ends the task.
     pub(super) fn hash_next_member(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
         let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
-        for slot in slots(self.tasks[task_id].unhashed) {
-            self.tasks[task_id].unhashed &= !(1 << slot);
+        for replica in replicas_in(self.tasks[task_id].unhashed) {
+            self.tasks[task_id].unhashed &= !(1 << replica);
             for extent_no in 0..EXTENTS_PER_REGION {
                 let task = &mut self.tasks[task_id];
-                let digest = task.digests[usize::from(slot)].as_ref();
+                let digest = task.digests[usize::from(replica)].as_ref();
                 if digest.is_none_or(|digest| digest[extent_no].image.valid == 0) {
                     continue;
                 }
@@ -107,7 +107,7 @@ impl Mirror {
                     return self.postpone(task_id);
                 }
                 let span = Span {
-                    chunk: self.chunk_ref(chunk_no, slot),
+                    chunk: self.chunk_ref(chunk_no, replica),
                     extent: u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16,
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
@@ -119,7 +119,7 @@ impl Mirror {
                     view: self.tasks[task_id].view(),
                     data,
                 };
-                self.send_step(task_id, Step::Hash { slot, extent }, slot, request, out);
+                self.send_step(task_id, Step::Hash { replica, extent }, replica, request, out);
             }
             if self.tasks[task_id].waiting() {
                 return;
@@ -140,7 +140,7 @@ impl Mirror {
     pub(super) fn hash_extent(
         &mut self,
         task_id: TaskId,
-        slot: u8,
+        replica: u8,
         extent_no: usize,
         empty: BlockMask,
         bad: BlockMask,
@@ -158,7 +158,7 @@ impl Mirror {
         (key[4], key[5]) = (task.region, extent_no as u8);
         key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
         xor(
-            &mut task.hashes[usize::from(slot)],
+            &mut task.hashes[usize::from(replica)],
             blake3::keyed_hash(&key, bytes).as_bytes(),
         );
         task.surprised |= bad != 0;
@@ -173,7 +173,8 @@ impl Mirror {
         let task = &mut self.tasks[task_id];
         let (chunk_no, region) = (task.chunk, task.region);
         let first = task.hashes[task.members.trailing_zeros() as usize];
-        let differs = task.differs || slots(task.members).any(|slot| task.hashes[usize::from(slot)] != first);
+        let differs = task.differs
+            || replicas_in(task.members).any(|replica| task.hashes[usize::from(replica)] != first);
         task.stage = Stage::Idle;
         if let Some(Hashing { pass, .. }) = &mut self.passes.hashing {
             pass.regions_left -= 1;

@@ -35,12 +35,12 @@ impl Mirror {
         self.queue_work(chunk_no);
     }
 
-    /// Marks the region to be copied again to the rebuilding replicas among `slots`.
-    pub(in crate::mirror) fn unclean(&mut self, chunk_no: ChunkNo, slots: u8, region: u8) {
-        for (i, slot) in self.chunks[chunk_no].slots.iter_mut().enumerate() {
-            if slots >> i & 1 != 0 && slot.active {
-                slot.clean &= !(1 << region);
-                slot.flush_want = None;
+    /// Marks the region to be copied again to the rebuilding replicas among `replicas`.
+    pub(in crate::mirror) fn unclean(&mut self, chunk_no: ChunkNo, replicas: u8, region: u8) {
+        for (i, replica) in self.chunks[chunk_no].replicas.iter_mut().enumerate() {
+            if replicas >> i & 1 != 0 && replica.active {
+                replica.clean &= !(1 << region);
+                replica.flush_want = None;
             }
         }
         self.touch(chunk_no);

@@ -2,7 +2,7 @@
 
 use crate::ids::EXTENTS_PER_REGION;
 use crate::mirror::Mirror;
-use crate::mirror::parts::chunk::{LastRepair, REPAIRED_MS, ReplicaFault, Slot, slots};
+use crate::mirror::parts::chunk::{LastRepair, REPAIRED_MS, Replica, ReplicaFault, replicas_in};
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
 use crate::mirror::parts::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
@@ -16,14 +16,14 @@ const TRIES: u64 = 16;
 const REPAIRS_MAX: u8 = 2;
 /// Whether the replica is needed as a source: the plan copies a block from it, and no other in-sync replica has the
 /// complete extent.
-fn gives(plan: &Plan, slot: u8, in_sync: u8) -> bool {
-    if slots(in_sync & !(1 << slot)).any(|other| plan.install[usize::from(other)].is_none()) {
+fn gives(plan: &Plan, replica: u8, in_sync: u8) -> bool {
+    if replicas_in(in_sync & !(1 << replica)).any(|other| plan.install[usize::from(other)].is_none()) {
         return false;
     }
-    let others = (0..).zip(plan.install).filter(|&(other, _)| other != slot);
+    let others = (0..).zip(plan.install).filter(|&(other, _)| other != replica);
     let sent = others.fold(0, |blocks, (_, install)| blocks | install.unwrap_or(0));
     (0..).zip(plan.source).any(|(block_no, source)| {
-        let from_it = matches!(source, Source::Good(from) | Source::Raw(from) if from == slot);
+        let from_it = matches!(source, Source::Good(from) | Source::Raw(from) if from == replica);
         from_it && sent >> block_no & 1 != 0
     })
 }
@@ -44,11 +44,12 @@ impl Mirror {
     fn awaits_old_copy(&mut self, task_id: TaskId) -> bool {
         let task = &mut self.tasks[task_id];
         let (chunk_no, chunk) = (task.chunk, &mut self.chunks[task.chunk]);
-        let is_away =
-            |(slot, i): (&Slot, u8)| slot.past.has_left_old || slot.past.is_old && task.members >> i & 1 == 0;
+        let is_away = |(replica, i): (&Replica, u8)| {
+            replica.past.has_left_old || replica.past.is_old && task.members >> i & 1 == 0
+        };
         if task.members & !(task.in_sync | chunk.pending) == 0
             || task.plans.iter().all(|plan| plan.given_up() == 0)
-            || !chunk.slots.iter().zip(0..).any(is_away)
+            || !chunk.replicas.iter().zip(0..).any(is_away)
             || self.limits.old_copy_ms == 0
             || planted::on(Bug::LostBeforeOldCopy)
         {
@@ -91,7 +92,8 @@ impl Mirror {
         }
         let task = &mut self.tasks[task_id];
         let unreadable = |extent_no: usize| {
-            let digests = slots(task.in_sync).filter_map(|slot| task.digests[usize::from(slot)].as_ref());
+            let digests =
+                replicas_in(task.in_sync).filter_map(|replica| task.digests[usize::from(replica)].as_ref());
             digests.fold(0, |blocks, digest| {
                 // A block that the device did return has rotted, and will not get better.
                 let returned = (0..).zip(digest[extent_no].found).filter(|&(_, crc)| crc != 0);
@@ -142,33 +144,34 @@ impl Mirror {
         // This is computed before the loop below changes plans: a skipped repair of one replica must not make
         // another one dispensable.
         let gives: [bool; VIEWS_MAX] =
-            std::array::from_fn(|slot| task.plans.iter().any(|plan| gives(plan, slot as u8, in_sync)));
-        for slot in slots(task.members) {
+            std::array::from_fn(|replica| task.plans.iter().any(|plan| gives(plan, replica as u8, in_sync)));
+        for replica in replicas_in(task.members) {
             let first = task.plans.iter().enumerate().find_map(|(extent_no, plan)| {
-                let blocks = plan.install[usize::from(slot)].filter(|_| plan.repairs >> slot & 1 != 0)?;
+                let blocks =
+                    plan.install[usize::from(replica)].filter(|_| plan.repairs >> replica & 1 != 0)?;
                 let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16;
                 Some((extent, blocks.trailing_zeros() as u8))
             });
             let Some((extent, block)) = first else { continue };
-            task.repairing[usize::from(slot)] = Some((extent, block));
-            let last_repair = &self.chunks[chunk_no].slots[usize::from(slot)].last_repair;
+            task.repairing[usize::from(replica)] = Some((extent, block));
+            let last_repair = &self.chunks[chunk_no].replicas[usize::from(replica)].last_repair;
             let again = (last_repair.extent, last_repair.block) == (extent, block)
                 && last_repair.times >= REPAIRS_MAX
                 && now.saturating_sub(last_repair.at) < REPAIRED_MS;
             if !again {
                 continue;
             }
-            if in_sync & !(1 << slot) != 0 && !gives[usize::from(slot)] {
-                self.lose_slots(chunk_no, 1 << slot, ReplicaFault::Rotten);
+            if in_sync & !(1 << replica) != 0 && !gives[usize::from(replica)] {
+                self.lose_replicas(chunk_no, 1 << replica, ReplicaFault::Rotten);
                 return true;
             }
             // The replica is still needed. Its bad block stays, and is read from others.
             for plan in &mut task.plans {
-                if plan.repairs >> slot & 1 != 0 {
-                    plan.install[usize::from(slot)] = None;
+                if plan.repairs >> replica & 1 != 0 {
+                    plan.install[usize::from(replica)] = None;
                 }
             }
-            task.repairing[usize::from(slot)] = None;
+            task.repairing[usize::from(replica)] = None;
         }
         false
     }
@@ -176,11 +179,11 @@ impl Mirror {
     /// Counts the repairs of a task that were written.
     pub(super) fn count_repairs(&mut self, task_id: TaskId) {
         let (chunk_no, now) = (self.tasks[task_id].chunk, self.now);
-        for slot in slots(self.tasks[task_id].members) {
-            let Some((extent, block)) = self.tasks[task_id].repairing[usize::from(slot)] else {
+        for replica in replicas_in(self.tasks[task_id].members) {
+            let Some((extent, block)) = self.tasks[task_id].repairing[usize::from(replica)] else {
                 continue;
             };
-            let last_repair = &mut self.chunks[chunk_no].slots[usize::from(slot)].last_repair;
+            let last_repair = &mut self.chunks[chunk_no].replicas[usize::from(replica)].last_repair;
             let (same, age) = (
                 (last_repair.extent, last_repair.block) == (extent, block),
                 now.saturating_sub(last_repair.at),

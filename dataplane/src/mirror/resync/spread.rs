@@ -5,7 +5,7 @@
 //! task, so few are half copied at any time. If there is none, the one with the least busy disks does.
 
 use crate::mirror::Mirror;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::task::Work;
 
@@ -65,9 +65,9 @@ impl Mirror {
             .filter(|task| task.works() && task.work.is_paced())
         {
             let chunk = &self.chunks[task.chunk];
-            for slot in slots(chunk.in_sync | chunk.active) {
-                self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
-                    [usize::from(chunk.active >> slot & 1)] += 1;
+            for replica in replicas_in(chunk.in_sync | chunk.active) {
+                self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].tasks
+                    [usize::from(chunk.active >> replica & 1)] += 1;
             }
         }
         for (disk, is_target) in self.coding.disks_of_jobs() {
@@ -108,9 +108,9 @@ impl Mirror {
                     continue;
                 }
                 let chunk = &self.chunks[chunk_no];
-                let tasks = slots(chunk.in_sync | chunk.active).map(|slot| {
-                    self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].tasks
-                        [usize::from(chunk.active >> slot & 1)]
+                let tasks = replicas_in(chunk.in_sync | chunk.active).map(|replica| {
+                    self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].tasks
+                        [usize::from(chunk.active >> replica & 1)]
                 });
                 let tasks = tasks.max();
                 let waits = chunk.shortcut.is_asked || chunk.shortcut.needs_map;

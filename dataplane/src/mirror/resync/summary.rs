@@ -10,7 +10,7 @@
 //! * for a replica that was dropped as rotten: its records are equal, and only a task reads its data back.
 
 use crate::ids::REGIONS_PER_CHUNK;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Stage, Work};
@@ -62,13 +62,13 @@ impl Mirror {
             chunk.shortcut.needs_map = false;
             chunk.check |= std::mem::take(&mut chunk.shortcut.flawed);
         }
-        for slot in slots(task.members) {
-            let chunk = self.chunk_ref(chunk_no, slot);
+        for replica in replicas_in(task.members) {
+            let chunk = self.chunk_ref(chunk_no, replica);
             let request = match work {
                 Work::Map => Request::Map(chunk),
                 _ => Request::Summary { chunk, first },
             };
-            self.send_step(task_id, Step::Summary { slot }, slot, request, out);
+            self.send_step(task_id, Step::Summary { replica }, replica, request, out);
         }
     }
 
@@ -84,15 +84,18 @@ impl Mirror {
         task.stage = Stage::Idle;
         let is_valid = self.may_sync(chunk_no) && self.chunks[chunk_no].in_sync == in_sync;
         let chunk = &mut self.chunks[chunk_no];
-        let sources = || slots(in_sync).map(|slot| &answers[usize::from(slot)]);
+        let sources = || replicas_in(in_sync).map(|replica| &answers[usize::from(replica)]);
         let needs_task = match planted::on(Bug::SummarySkipsCheck) {
             true => 0,
             false => chunk.unsettled | chunk.check | chunk.thorough,
         };
         let open = chunk.shortcut.untouched & !needs_task;
         let mut found = 0;
-        for slot in slots(members & !in_sync & chunk.active).filter(|_| is_valid) {
-            let (own, there) = (&answers[usize::from(slot)], &mut chunk.slots[usize::from(slot)]);
+        for replica in replicas_in(members & !in_sync & chunk.active).filter(|_| is_valid) {
+            let (own, there) = (
+                &answers[usize::from(replica)],
+                &mut chunk.replicas[usize::from(replica)],
+            );
             if there.rotten && !planted::on(Bug::SummarySkipsRotten) {
                 continue;
             }

@@ -23,7 +23,7 @@
 
 use crate::history::HEAD;
 use crate::ids::{Version, block_mask};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::{Pending, Purpose, Step};
 use crate::mirror::parts::task::{Stage, Task, Work};
@@ -136,7 +136,7 @@ impl Mirror {
             self.unclean(chunk_no, later, region);
         }
         let chunk = &self.chunks[chunk_no];
-        let rotten = slots(active).any(|slot| chunk.slots[usize::from(slot)].rotten);
+        let rotten = replicas_in(active).any(|replica| chunk.replicas[usize::from(replica)].rotten);
         let task = &mut self.tasks[task_id];
         task.stage = Stage::Digesting;
         task.passes += 1;
@@ -153,14 +153,14 @@ impl Mirror {
         (task.surprised, task.in_doubt, task.given_up, task.suspect) = (false, 0, 0, 0);
         (task.digests, task.next_epoch) = Default::default();
         let (members, verify, epoch) = (task.members, task.verify, task.epoch);
-        for slot in slots(members) {
+        for replica in replicas_in(members) {
             let request = Request::Digest {
-                chunk: self.chunk_ref(chunk_no, slot),
+                chunk: self.chunk_ref(chunk_no, replica),
                 region,
                 verify,
                 epoch,
             };
-            self.send_step(task_id, Step::Digest { slot }, slot, request, out);
+            self.send_step(task_id, Step::Digest { replica }, replica, request, out);
         }
     }
 
@@ -168,13 +168,13 @@ impl Mirror {
         &mut self,
         task_id: TaskId,
         step: Step,
-        slot: u8,
+        replica: u8,
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        self.tasks[task_id].out[usize::from(slot)] += 1;
+        self.tasks[task_id].out[usize::from(replica)] += 1;
         let purpose = Purpose::Task { task: task_id, step };
-        self.send_slot(self.tasks[task_id].chunk, slot, purpose, request, out);
+        self.send_replica(self.tasks[task_id].chunk, replica, purpose, request, out);
     }
 
     #[cold]
@@ -187,8 +187,8 @@ impl Mirror {
         out: &mut Vec<Effect>,
     ) {
         let chunk_no = self.tasks[task_id].chunk;
-        let slot = step.slot();
-        self.tasks[task_id].out[usize::from(slot)] -= 1;
+        let replica = step.replica();
+        self.tasks[task_id].out[usize::from(replica)] -= 1;
         if self.tasks[task_id].stage == Stage::Ending {
             if !self.tasks[task_id].waiting() {
                 self.tasks[task_id].stage = Stage::Idle;
@@ -198,17 +198,17 @@ impl Mirror {
         match (step, reply) {
             (Step::Read { .. } | Step::Compare { .. } | Step::Hash { .. }, Some(Reply::Read { .. }))
                 if self.tasks[task_id].failed => {}
-            (Step::Summary { slot }, Some(reply @ (Reply::Map { .. } | Reply::Summary(_)))) => {
-                self.tasks[task_id].summaries[usize::from(slot)] = Some(reply);
+            (Step::Summary { replica }, Some(reply @ (Reply::Map { .. } | Reply::Summary(_)))) => {
+                self.tasks[task_id].summaries[usize::from(replica)] = Some(reply);
             }
             (Step::Compare { place, .. }, Some(Reply::Read { holes, bad, .. })) => {
                 self.read_to_compare(task_id, place.into(), holes | bad);
             }
-            (Step::Hash { slot, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
-                self.hash_extent(task_id, slot, extent.into(), holes | bad, bad & !lost);
+            (Step::Hash { replica, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
+                self.hash_extent(task_id, replica, extent.into(), holes | bad, bad & !lost);
             }
             (
-                Step::Digest { slot },
+                Step::Digest { replica },
                 Some(Reply::Digest {
                     in_doubt,
                     given_up,
@@ -217,16 +217,16 @@ impl Mirror {
                     mut extents,
                 }),
             ) => {
-                if in_doubt && self.tasks[task_id].in_sync >> slot & 1 != 0 {
+                if in_doubt && self.tasks[task_id].in_sync >> replica & 1 != 0 {
                     self.exclude_rot(
                         (self.tasks[task_id].chunk, self.tasks[task_id].region),
                         &mut extents,
                     );
                 }
                 let task = &mut self.tasks[task_id];
-                task.in_doubt |= u8::from(in_doubt) << slot;
-                task.given_up |= u8::from(given_up) << slot;
-                task.suspect |= u8::from(suspect) << slot;
+                task.in_doubt |= u8::from(in_doubt) << replica;
+                task.given_up |= u8::from(given_up) << replica;
+                task.suspect |= u8::from(suspect) << replica;
                 task.next_epoch = task.next_epoch.max(others.next);
                 let history = &self.config.history;
                 // An only record can be abandoned by a restore, or hide a stripe.
@@ -239,7 +239,7 @@ impl Mirror {
                     && extents
                         .iter()
                         .any(|extent| extent.image.zero != 0 && extent.image.valid | extent.image.lost == 0);
-                task.digests[usize::from(slot)] = Some(extents);
+                task.digests[usize::from(replica)] = Some(extents);
             }
             (
                 Step::Read {
@@ -267,7 +267,7 @@ impl Mirror {
                     usize::from(extent),
                     (first, count),
                     (holes, bad, crcs),
-                    slot,
+                    replica,
                     out,
                 );
             }
@@ -278,7 +278,7 @@ impl Mirror {
                 if let Step::Flush { covers, .. } = step {
                     self.flushed_to(usize::from(pending.disk), covers);
                 } else {
-                    self.count_write(&pending, chunk_no, slot);
+                    self.count_write(&pending, chunk_no, replica);
                 }
             }
             // It needs a flush, but no guest loses anything without one.
@@ -291,12 +291,12 @@ impl Mirror {
                     Step::Flush { .. } => Status::DiskFailed,
                     _ => status,
                 };
-                if status == Status::NoSpace && self.chunks[chunk_no].in_sync == 1 << slot {
+                if status == Status::NoSpace && self.chunks[chunk_no].in_sync == 1 << replica {
                     // The last replica stays, and its other regions go on: they may be about to make room.
                     self.chunks[chunk_no].starved |= 1 << self.tasks[task_id].region;
                     self.agenda.put_off.insert(chunk_no);
                 } else {
-                    self.slot_refused(chunk_no, slot, pending.incarnation, status, out);
+                    self.replica_refused(chunk_no, replica, pending.incarnation, status, out);
                 }
             }
             (_, _) => self.tasks[task_id].failed = true,
@@ -364,12 +364,12 @@ impl Mirror {
                 if in_doubt == 0 {
                     return self.equal(task_id, out);
                 }
-                for slot in slots(in_doubt) {
+                for replica in replicas_in(in_doubt) {
                     let request = Request::Settle {
-                        chunk: self.chunk_ref(chunk_no, slot),
+                        chunk: self.chunk_ref(chunk_no, replica),
                         region,
                     };
-                    self.send_step(task_id, Step::Settle { slot }, slot, request, out);
+                    self.send_step(task_id, Step::Settle { replica }, replica, request, out);
                 }
             }
             Stage::Settling => self.equal(task_id, out),
@@ -447,8 +447,14 @@ impl Mirror {
     pub(super) fn flush_members(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
         self.tasks[task_id].stage = Stage::Flushing;
         let covers = self.flushes.seq();
-        for slot in slots(self.tasks[task_id].members) {
-            self.send_step(task_id, Step::Flush { slot, covers }, slot, Request::Flush, out);
+        for replica in replicas_in(self.tasks[task_id].members) {
+            self.send_step(
+                task_id,
+                Step::Flush { replica, covers },
+                replica,
+                Request::Flush,
+                out,
+            );
         }
     }
 
@@ -477,12 +483,12 @@ impl Mirror {
         if chunk.active & !chunk.lost & !members == 0 {
             self.unreadable.remove(&(chunk_no, region));
         }
-        for slot in slots(members & chunk.active) {
-            chunk.slots[usize::from(slot)].clean |= bit;
+        for replica in replicas_in(members & chunk.active) {
+            chunk.replicas[usize::from(replica)].clean |= bit;
         }
         if chunk.unsettled == 0 {
-            for slot in slots(chunk.in_sync) {
-                chunk.slots[usize::from(slot)].suspect = false;
+            for replica in replicas_in(chunk.in_sync) {
+                chunk.replicas[usize::from(replica)].suspect = false;
             }
         }
         self.tasks[task_id].stage = Stage::Idle;
@@ -536,7 +542,7 @@ impl Mirror {
         let chunk_no = task.chunk;
         let chunk = &self.chunks[chunk_no];
         let counts = (chunk.in_sync | chunk.pending | chunk.active) & !chunk.lost;
-        if slots(task.members & counts).any(|slot| task.out[usize::from(slot)] > 0) {
+        if replicas_in(task.members & counts).any(|replica| task.out[usize::from(replica)] > 0) {
             return;
         }
         let task = &mut self.tasks[task_id];

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::code::{ColumnMask, Group, members};
-use crate::config::SlotState;
+use crate::config::ReplicaState;
 use crate::ids::{BLOCKS_PER_EXTENT, BlockMask, ChunkKey, DiskUuid, EXTENTS_PER_REGION, REGIONS_PER_CHUNK};
 use crate::memory::Arena;
 use crate::mirror::parts::index::{ChunkNo, Number};
@@ -236,10 +236,10 @@ impl Mirror {
         if base.salvage.is_some() {
             return self.answer_probe(probe_no, false);
         }
-        let slots = base.chunks.get(chunk_no.to_usize()).unwrap_or_default();
-        let usable = (from..slots.len()).filter(|&i| {
-            let disk = &self.disks[usize::from(self.disks.known(slots[i].disk))];
-            slots[i].state == SlotState::InSync && !slots[i].lost && disk.sealed
+        let replicas = base.chunks.get(chunk_no.to_usize()).unwrap_or_default();
+        let usable = (from..replicas.len()).filter(|&i| {
+            let disk = &self.disks[usize::from(self.disks.known(replicas[i].disk))];
+            replicas[i].state == ReplicaState::InSync && !replicas[i].lost && disk.sealed
         });
         let hangs = |&i: &usize| {
             others.iter().any(|other| {
@@ -253,7 +253,7 @@ impl Mirror {
                 layer: base.layer,
                 chunk: chunk_no.0,
             };
-            let (disk, incarnation) = (slots[i].disk, slots[i].incarnation);
+            let (disk, incarnation) = (replicas[i].disk, replicas[i].incarnation);
             let span = Span {
                 chunk: ChunkRef { key, incarnation },
                 extent,

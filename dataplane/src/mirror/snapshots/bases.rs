@@ -4,10 +4,10 @@
 //! changes. The configuration of a base may be outdated. A replica that has gone stale since still has the version, and one
 //! that may have lost it refuses. A refused read is tried again at each tick.
 
-use crate::config::{Base, SLOTS_MAX, SlotState};
+use crate::config::{Base, REPLICAS_MAX, ReplicaState};
 use crate::ids::{BLOCK, BlockMask, ChunkKey, mask_runs};
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::{slots, slots_where};
+use crate::mirror::parts::chunk::{replicas_in, replicas_where};
 use crate::mirror::parts::edge_memory::{HEAD, TAIL};
 use crate::mirror::parts::index::PieceId;
 use crate::mirror::parts::piece::{Found, Piece, Stage};
@@ -20,12 +20,12 @@ impl Mirror {
     /// Replaces the bases of a clone. The driver calls this before or soon after the attach, and whenever their replicas
     /// change. Their disks are in [`Mirror::disks`] from then on.
     pub fn set_bases(&mut self, bases: Vec<Base>, out: &mut Vec<Effect>) {
-        for slot in bases
+        for replica in bases
             .iter()
             .flat_map(|base| base.chunks.lists())
-            .flat_map(|(slots, _)| slots)
+            .flat_map(|(replicas, _)| replicas)
         {
-            self.disks.place(slot.disk);
+            self.disks.place(replica.disk);
         }
         for (home, _) in bases.iter().flat_map(|base| base.columns.all_homes()) {
             self.disks.place(home.disk);
@@ -95,8 +95,10 @@ impl Mirror {
             };
         }
         let list = &base.chunks[piece.chunk];
-        let all = (1 << list.len().min(SLOTS_MAX)) - 1;
-        let in_sync = slots_where(all, |slot| list[usize::from(slot)].state == SlotState::InSync);
+        let all = (1 << list.len().min(REPLICAS_MAX)) - 1;
+        let in_sync = replicas_where(all, |replica| {
+            list[usize::from(replica)].state == ReplicaState::InSync
+        });
         if in_sync & !piece.tried == 0
             || self
                 .salvage_of(piece_id)
@@ -105,8 +107,8 @@ impl Mirror {
             self.give_edges(piece_id, out);
             return self.finish(piece_id, Some(OpError::Io), out);
         }
-        let usable = slots(in_sync & !piece.tried & !piece.refused).filter_map(|slot| {
-            let there = &list[usize::from(slot)];
+        let usable = replicas_in(in_sync & !piece.tried & !piece.refused).filter_map(|replica| {
+            let there = &list[usize::from(replica)];
             let disk_no = self.disks.known(there.disk);
             let disk = &self.disks[usize::from(disk_no)];
             // The owner of the base has not marked the blocks of a `lost` replica yet.
@@ -115,12 +117,12 @@ impl Mirror {
                 self.disk_of_run(piece_id) != Some(disk_no),
                 disk.out + disk.handicap(self.far_for(piece_id)),
             );
-            (disk.sealed && !there.lost).then_some((cost, slot, disk_no))
+            (disk.sealed && !there.lost).then_some((cost, replica, disk_no))
         });
-        let Some((_, slot, disk)) = usable.min() else {
+        let Some((_, replica, disk)) = usable.min() else {
             return;
         };
-        let (volume, layer, incarnation) = (base.id, base.layer, list[usize::from(slot)].incarnation);
+        let (volume, layer, incarnation) = (base.id, base.layer, list[usize::from(replica)].incarnation);
         let key = ChunkKey {
             volume,
             layer,
@@ -132,7 +134,7 @@ impl Mirror {
             View::Base(base.epochs),
         );
         self.note_read(piece_id, disk);
-        self.ask_beneath(piece_id, slot, |mirror, purpose, (first, count, data)| {
+        self.ask_beneath(piece_id, replica, |mirror, purpose, (first, count, data)| {
             let span = Span {
                 chunk,
                 extent,
@@ -154,7 +156,7 @@ impl Mirror {
     pub(in crate::mirror) fn ask_beneath(
         &mut self,
         piece_id: PieceId,
-        slot: u8,
+        replica: u8,
         mut ask: impl FnMut(&mut Self, Purpose, (u8, u8, Payload)),
     ) {
         let (edge, from, _, data) = self.next_of_base(piece_id);
@@ -173,7 +175,7 @@ impl Mirror {
                 self,
                 Purpose::Base {
                     piece: piece_id,
-                    slot,
+                    replica,
                     edge,
                 },
                 (first, count, data),
@@ -203,7 +205,7 @@ impl Mirror {
     pub(in crate::mirror) fn base_reply(
         &mut self,
         piece_id: PieceId,
-        slot: u8,
+        replica: u8,
         edge: u8,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
@@ -245,10 +247,10 @@ impl Mirror {
             },
         ) = piece.found
         else {
-            piece.refused |= 1 << slot;
+            piece.refused |= 1 << replica;
             return self.recheck_piece(piece_id, out);
         };
-        piece.tried |= u8::from(bad != 0) << slot;
+        piece.tried |= u8::from(bad != 0) << replica;
         // What a column has lost, the others may still give.
         let lost = if piece.reads_columns() { 0 } else { lost };
         if edge == 0 {

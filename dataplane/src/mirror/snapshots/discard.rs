@@ -4,7 +4,7 @@
 //! others. So the owner decides, by the room that the disks have told it.
 
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::PieceId;
 use crate::mirror::{Effect, Mirror, OpKind};
 
@@ -28,8 +28,10 @@ impl Mirror {
         if !may_hide || !may_wait || self.epoch <= Version(1) {
             return true;
         }
-        let disks =
-            || slots(chunk.targets(region).1).map(|slot| usize::from(chunk.slots[usize::from(slot)].disk));
+        let disks = || {
+            replicas_in(chunk.targets(region).1)
+                .map(|replica| usize::from(chunk.replicas[usize::from(replica)].disk))
+        };
         if disks().any(|disk_no| self.disks[disk_no].room.known_until <= self.now) {
             self.ask_for_room(out);
             self.requeue_write(piece_id);

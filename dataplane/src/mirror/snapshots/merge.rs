@@ -8,7 +8,7 @@
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::task::{Task, Work};
@@ -91,9 +91,10 @@ impl Mirror {
             return self.merge_record(task_id, extent_no, out);
         }
         let chunk = &self.chunks[task.chunk];
-        let is_far =
-            |&slot: &u8| in_place && !self.disks[usize::from(chunk.slots[usize::from(slot)].disk)].near;
-        let source = slots(task.in_sync)
+        let is_far = |&replica: &u8| {
+            in_place && !self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].near
+        };
+        let source = replicas_in(task.in_sync)
             .min_by_key(is_far)
             .expect("a task has an in-sync member");
         mask_runs(blocks, |first, count| {
@@ -210,11 +211,11 @@ impl Mirror {
         out: &mut Vec<Effect>,
     ) {
         self.tasks[task_id].has_merged = true;
-        for slot in slots(self.tasks[task_id].members) {
+        for replica in replicas_in(self.tasks[task_id].members) {
             // Each block is journaled, written, and zeroed where it was.
             self.spend(task_id, u64::from(3 * write.count_ones() + 1) * BLOCK as u64);
             let (chunk, extent) = (
-                self.chunk_ref(self.tasks[task_id].chunk, slot),
+                self.chunk_ref(self.tasks[task_id].chunk, replica),
                 self.tasks[task_id].extent(extent_no),
             );
             let request = Request::Merge {
@@ -226,7 +227,7 @@ impl Mirror {
                 write,
                 data,
             };
-            self.send_step(task_id, Step::Merge { slot }, slot, request, out);
+            self.send_step(task_id, Step::Merge { replica }, replica, request, out);
         }
     }
 }

@@ -10,7 +10,7 @@
 use crate::history::Epochs;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};
 use crate::memory::Payload;
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, TaskId};
 use crate::mirror::parts::requests::Step;
 use crate::mirror::parts::sweep_queue::Visit;
@@ -181,14 +181,14 @@ impl Mirror {
         out: &mut Vec<Effect>,
     ) {
         let (image, write, data) = what;
-        for slot in slots(self.tasks[task_id].members) {
+        for replica in replicas_in(self.tasks[task_id].members) {
             // All blocks that do not keep their data are written, or zeroed.
             self.spend(
                 task_id,
                 u64::from((write | !image.valid).count_ones().max(1)) * BLOCK as u64,
             );
             let (chunk, extent) = (
-                self.chunk_ref(self.tasks[task_id].chunk, slot),
+                self.chunk_ref(self.tasks[task_id].chunk, replica),
                 self.tasks[task_id].extent(extent_no),
             );
             let request = Request::Install {
@@ -201,7 +201,7 @@ impl Mirror {
                 write,
                 data,
             };
-            self.send_step(task_id, Step::Install { slot }, slot, request, out);
+            self.send_step(task_id, Step::Install { replica }, replica, request, out);
         }
     }
 

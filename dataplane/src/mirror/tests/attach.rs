@@ -60,7 +60,7 @@ fn an_operation_is_served_before_the_other_chunks_are_ready() {
         scene.pass(0, 25_000);
         assert_eq!(scene.mirror.status().unready, 0);
         assert_ne!(scene.mirror.status().stable, Version::ZERO);
-        let recorded = |slot: &crate::config::Slot| slot.boot != Default::default();
+        let recorded = |replica: &crate::config::Replica| replica.boot != Default::default();
         assert!(scene.config.chunks.iter().flatten().all(recorded));
         assert_eq!(scene.mirror.chunks.loaded(), 0, "idle chunks should be unloaded");
     }
@@ -120,7 +120,7 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     let mut scene = Scene::attached_anew(&[&[1, 2], &[3]], &[1, 2, 3], Limits::default());
     scene.pass(0, 2_000);
     scene.disk_goes(2);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     scene.config.generation.0 += 1;
     scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
     scene.rebuilds = true;
@@ -132,7 +132,7 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     scene.disk_comes(2);
     scene.disk_comes(3);
     scene.pass(200, 4_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
 }
 
 /// A promotion records the disk's power cycle. If this owner died after it, the next one would see no loss.
@@ -156,12 +156,12 @@ fn no_replica_is_promoted_before_a_power_loss_is_reported() {
         scene.pass(0, 5_000);
         assert_eq!(scene.mirror.phase(), Phase::Attaching);
         let state = |scene: &Scene| scene.config.chunks[0][1].state;
-        let expected = [SlotState::InSync, SlotState::Rebuilding][usize::from(power_lost)];
+        let expected = [ReplicaState::InSync, ReplicaState::Rebuilding][usize::from(power_lost)];
         assert_eq!(state(&scene), expected);
         scene.disk_comes(3);
         scene.pass(5_100, 7_000);
         assert_eq!(scene.mirror.attachment.reported_loss, Some(power_lost));
-        assert_eq!(state(&scene), SlotState::InSync);
+        assert_eq!(state(&scene), ReplicaState::InSync);
     }
 }
 

@@ -45,8 +45,8 @@ fn rebuilds_wait_for_an_allowance_and_finish_chunks_with_one_copy_first() {
     scene.allow(Allowance::default());
     scene.rebuilds = true;
     for c in 0..3 {
-        let slot = &mut scene.config.chunks.edit(c)[1];
-        (slot.state, slot.incarnation) = (SlotState::Stale, 2);
+        let replica = &mut scene.config.chunks.edit(c)[1];
+        (replica.state, replica.incarnation) = (ReplicaState::Stale, 2);
     }
     scene.config.config += 1;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);

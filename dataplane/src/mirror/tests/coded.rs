@@ -367,11 +367,11 @@ fn a_chunk_that_is_added_to_a_leaving_band_does_not_sink() {
         scene.reads_lost.push(VolumeDisk(0));
         scene.pass(100, 500);
         scene.reads_lost.clear();
-        let mut slots = scene.config.chunks[0].to_vec();
-        slots
+        let mut replicas = scene.config.chunks[0].to_vec();
+        replicas
             .iter_mut()
-            .for_each(|slot| (slot.boot, slot.power) = Default::default());
-        scene.config.chunks.extend([slots]);
+            .for_each(|replica| (replica.boot, replica.power) = Default::default());
+        scene.config.chunks.extend([replicas]);
         scene.config.size *= 2;
         let key = ChunkKey {
             volume: VolumeId(1),

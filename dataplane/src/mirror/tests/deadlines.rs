@@ -52,8 +52,8 @@ fn merges_and_rebuilds_are_spread_over_half_of_their_time() {
         if chore == Chore::Merge {
             scene.queue_merges();
         } else {
-            let slot = &mut scene.config.chunks.edit(0)[1];
-            (slot.state, slot.incarnation, scene.rebuilds) = (SlotState::Stale, 2, true);
+            let replica = &mut scene.config.chunks.edit(0)[1];
+            (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
         }
         scene.follow();
         scene.keep_deadlines(LIMIT_MS / 4, 1);

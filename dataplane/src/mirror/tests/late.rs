@@ -65,7 +65,7 @@ fn regions_are_made_equal_while_a_disk_hangs() {
     scene.disk_comes(2);
     scene.read(1, &arena);
     scene.pass(2_100, 8_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(scene.done[1..], [(OpId(1), Ok(()), true)]);
     assert_eq!(scene.mirror.status().regions_unsettled, 0);
 }
@@ -82,7 +82,7 @@ fn a_write_stuck_on_one_of_two_disks_succeeds() {
         scene.busy(now);
     }
     assert!(scene.done.contains(&(OpId(1), Ok(()), false)), "{:?}", scene.done);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
 }
 
 /// The write waits for two slow flushes on one disk while other requests overtake it.
@@ -101,7 +101,7 @@ fn a_write_delayed_by_flushes_does_not_drop_the_replica() {
     }
     scene.play();
     assert!(scene.done.contains(&(OpId(1), Ok(()), true)), "{:?}", scene.done);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
 }
 
 /// The whole disk is abandoned at once, instead of each replica at its next write.
@@ -120,7 +120,7 @@ fn a_disk_that_completes_no_writes_is_abandoned() {
         scene.pass(now, now + 900);
     }
     assert!(scene.done.contains(&(OpId(1), Ok(()), false)), "{:?}", scene.done);
-    assert_eq!(scene.config.chunks[1][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[1][1].state, ReplicaState::Stale);
 }
 
 /// A disk answers all requests except one read. That read must succeed on a retry.
@@ -184,7 +184,7 @@ fn a_resync_does_not_wait_for_a_stuck_request_on_a_busy_disk() {
     for now in (2_100..12_000).step_by(1_000) {
         scene.busy(now);
     }
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::Stale);
     assert_eq!(scene.first[1], scene.first[2]);
     scene.read(9, &arena);
     assert!(scene.done.contains(&(OpId(9), Ok(()), true)));
@@ -192,7 +192,7 @@ fn a_resync_does_not_wait_for_a_stuck_request_on_a_busy_disk() {
     for now in (12_100..80_000).step_by(1_000) {
         scene.busy(now);
     }
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::InSync);
     scene.answer_reads();
 }
 
@@ -236,7 +236,7 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
             scene.busy(now);
         }
         assert_ne!(scene.stuck, []);
-        assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync, "{case}");
+        assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync, "{case}");
         assert!(!scene.mirror.disks[1].abandoned);
         for now in (24_100..50_000).step_by(1_000) {
             scene.busy(now);
@@ -248,7 +248,7 @@ fn the_only_good_copy_of_a_block_is_not_dropped_for_a_late_reply() {
     }
 }
 
-/// A hung disk is dropped and another takes its slot. A write stuck on the old disk must not affect the new replica.
+/// A hung disk is dropped and another takes its place. A write stuck on the old disk must not affect the new replica.
 #[test]
 fn a_replica_is_rebuilt_while_a_write_to_its_predecessor_hangs() {
     let arena = Arena::new(1).unwrap();
@@ -263,7 +263,7 @@ fn a_replica_is_rebuilt_while_a_write_to_its_predecessor_hangs() {
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.disk_comes(3);
     scene.pass(6_100, 9_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     scene.read(2, &arena);
     assert_eq!(scene.done[1..], [(OpId(2), Ok(()), true)]);
 }
@@ -278,7 +278,7 @@ fn a_write_is_resent_while_still_outstanding_on_a_dropped_disk() {
     scene.flushes_lost.push(VolumeDisk(0));
     scene.submit(1, OpKind::Write, &arena);
     scene.pass(2_100, 5_300);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(scene.done, []);
     scene.disk_goes(1);
     scene.flushes_lost.clear();
@@ -310,8 +310,8 @@ fn a_read_gets_the_full_timeout_unless_timeouts_are_shortened() {
 #[test]
 fn replica_creation_is_retried_until_there_is_room() {
     let mut scene = Scene::new();
-    for slot in scene.config.chunks.edit(0).iter_mut() {
-        (slot.boot, slot.power) = Default::default();
+    for replica in scene.config.chunks.edit(0).iter_mut() {
+        (replica.boot, replica.power) = Default::default();
     }
     scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
     scene.full = true;
@@ -360,7 +360,7 @@ fn a_block_is_lost_only_if_it_stays_unreadable() {
         scene.unreadable = stays;
         scene.pass(12_100, 40_000);
         assert_eq!(lost(&scene), if stays { [1, 1] } else { [0, 0] });
-        assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+        assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     }
 }
 
@@ -383,7 +383,7 @@ fn a_successful_read_resets_the_unreadable_timer() {
         scene.unreadable = false;
         scene.pass(start + 10_000, start + 39_900);
         assert_eq!(scene.first[0], scene.first[1]);
-        assert_eq!(scene.config.chunks[0][1].state, SlotState::Rebuilding);
+        assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Rebuilding);
     }
 }
 
@@ -436,14 +436,14 @@ fn a_replica_is_rebuilt_while_a_digest_of_its_predecessor_hangs() {
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 6_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     scene.rebuilds = true;
     scene.replace(1, 3);
     scene.config.config += 1;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.disk_comes(3);
     scene.pass(6_100, 8_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
 }
 
 /// A disk that answers reads and writes but no flushes is abandoned, if another disk has all its data.
@@ -459,7 +459,7 @@ fn a_flush_stuck_on_one_of_two_disks_succeeds() {
         scene.busy(now);
     }
     assert!(scene.done.contains(&(OpId(2), Ok(()), true)));
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
 }
 
 /// The disk is overloaded but answers in order, so it is not faulty.
@@ -481,7 +481,7 @@ fn a_disk_that_is_only_slow_keeps_its_replicas() {
         scene.pass(2_000 + second * 1_000, 2_900 + second * 1_000);
     }
     assert_eq!(scene.stuck.len(), 8, "the backlog should be eight seconds");
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
 }
 
 /// The volume's only write waits behind flushes of other volumes on the same disk.
@@ -497,7 +497,7 @@ fn a_disk_busy_with_other_volumes_gets_a_longer_timeout() {
         for now in (2_100..40_000).step_by(100) {
             scene.mirror.at_work(VolumeDisk(1), now.min(works_until));
             scene.pass(now, now);
-            if scene.config.chunks[0][1].state == SlotState::Stale {
+            if scene.config.chunks[0][1].state == ReplicaState::Stale {
                 gone.get_or_insert(now / 1_000);
             }
         }
@@ -516,7 +516,7 @@ fn an_owner_pause_does_not_drop_a_replica() {
     scene.answer_reads();
     scene.pass(200_100, 201_000);
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::InSync);
 }
 
 /// Requests of a fenced owner would go unanswered, and the driver waits until none is outstanding.
@@ -547,5 +547,5 @@ fn a_silent_disk_keeps_its_rebuilding_replica() {
     scene.disk_comes(2);
     scene.pass(2_100, 12_000);
     assert!(!scene.mirror.disks[1].sealed, "the disk should be abandoned");
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Rebuilding);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Rebuilding);
 }

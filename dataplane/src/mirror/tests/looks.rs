@@ -47,9 +47,10 @@ fn audit(scene: &mut Scene) {
 
 fn config_with_another_copy(scene: &Scene) -> VolumeConfig {
     let mut config = scene.config.clone();
-    let mut slot = config.chunks[0][0];
-    (slot.disk, slot.state, slot.incarnation) = (DiskUuid(3), SlotState::Stale, config.config + 1);
-    config.chunks.edit(0).push(slot);
+    let mut replica = config.chunks[0][0];
+    (replica.disk, replica.state, replica.incarnation) =
+        (DiskUuid(3), ReplicaState::Stale, config.config + 1);
+    config.chunks.edit(0).push(replica);
     config.config += 1;
     config
 }
@@ -112,7 +113,7 @@ fn an_event_accesses_only_the_chunks_that_it_changes() {
                 scene.mirror.reconfigured(config, &mut scene.out);
                 scene.play();
                 scene.pass(9_000, 11_000);
-                assert_eq!(scene.config.chunks[0][2].state, SlotState::InSync);
+                assert_eq!(scene.config.chunks[0][2].state, ReplicaState::InSync);
             }),
         ),
         (

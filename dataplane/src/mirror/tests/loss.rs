@@ -1,7 +1,7 @@
 //! Tests of when data counts as lost, after power losses and damage on several disks.
 
 use super::*;
-use crate::config::{Change, Slot};
+use crate::config::{Change, Replica};
 use crate::ids::{BootId, PowerId};
 use crate::planted::{Bug, holds_without};
 
@@ -106,7 +106,7 @@ fn the_intact_replica_is_kept_if_another_loses_records_during_promotion() {
     scene.disk_goes(1);
     scene.decide(true);
     scene.pass(6_100, 8_000);
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::InSync);
 }
 
 /// While the volume waits for its second chunk, the only in-sync replica of the first chunk loses power. Another
@@ -117,7 +117,7 @@ fn no_power_loss_is_reported_if_a_replica_under_promotion_has_the_data() {
     let mut scene = Scene::of(Limits::default(), &[&[1, 2], &[3]]);
     scene.submit(0, OpKind::Write, &arena);
     scene.pass(0, 2_000);
-    scene.config.chunks.edit(0)[1].state = SlotState::Stale;
+    scene.config.chunks.edit(0)[1].state = ReplicaState::Stale;
     scene.rebuilds = true;
     scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
     // Lock the sixth region, to delay the promotion until the control state stops deciding.
@@ -168,7 +168,7 @@ fn a_replica_that_was_left_out_of_a_comparison_does_not_count_as_equal() {
     scene.unreadable = false;
     scene.chunk(0).locked &= !(1 << 5);
     scene.pass(20_100, 40_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     assert_eq!(scene.first[0], scene.first[1], "in-sync replicas must be equal");
 }
 
@@ -183,7 +183,7 @@ fn one_corrupt_read_does_not_mark_a_block_lost() {
     scene.chunk(0).locked = 1;
     scene.disk_comes(2);
     scene.pass(2_100, 4_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Rebuilding);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Rebuilding);
     // Schedule the region for verification.
     scene.flicker.set(true);
     (scene.chunk(0).locked, scene.chunk(0).check) = (0, 1);
@@ -244,7 +244,7 @@ fn a_flapping_disk_without_the_block_does_not_reset_the_unreadable_timer() {
         scene.pass(now + 5_100, now + 10_000);
         scene.disk_goes(3);
     }
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     assert_eq!(scene.first[1].lost, 1);
 }
 
@@ -357,7 +357,7 @@ fn damage_in_one_chunk_drops_no_replica_of_another() {
         scene.mirror.attach(&mut scene.out);
         scene.play();
         scene.pass(0, 3_000);
-        let stale = scene.config.chunks[0][0].state == SlotState::Stale;
+        let stale = scene.config.chunks[0][0].state == ReplicaState::Stale;
         assert_eq!(stale, damaged == 0);
     }
 }
@@ -371,7 +371,7 @@ fn unique_blocks_are_copied_from_a_rotten_replica_before_it_is_dropped() {
         copy.valid = 3;
     }
     scene.bad = [2, 1, 0];
-    scene.chunk(0).slots[1].last_repair = crate::mirror::parts::chunk::LastRepair {
+    scene.chunk(0).replicas[1].last_repair = crate::mirror::parts::chunk::LastRepair {
         times: 2,
         at: 2_000,
         ..Default::default()
@@ -379,7 +379,7 @@ fn unique_blocks_are_copied_from_a_rotten_replica_before_it_is_dropped() {
     scene.chunk(0).check = 1;
     scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 4_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     assert_eq!(scene.bad[0], 0);
 }
 
@@ -395,8 +395,8 @@ fn rotten_replicas_that_need_each_other_stay() {
             copy.valid = 3;
         }
         scene.bad = [1, 2, 0];
-        for (slot, block) in scene.chunk(0).slots.iter_mut().zip([0, 1]) {
-            slot.last_repair = crate::mirror::parts::chunk::LastRepair {
+        for (replica, block) in scene.chunk(0).replicas.iter_mut().zip([0, 1]) {
+            replica.last_repair = crate::mirror::parts::chunk::LastRepair {
                 block,
                 times: 2,
                 at: 2_000,
@@ -409,7 +409,7 @@ fn rotten_replicas_that_need_each_other_stay() {
         assert_ne!(scene.digests, 0);
         let stale = scene.config.chunks[0]
             .iter()
-            .filter(|slot| slot.state == SlotState::Stale);
+            .filter(|replica| replica.state == ReplicaState::Stale);
         assert_eq!(stale.count(), if copies == 2 { 0 } else { 2 });
     }
 }
@@ -425,11 +425,11 @@ fn a_rebuilt_replica_is_no_longer_suspect() {
     scene.disk_comes(2);
     scene.suspect.clear();
     scene.pass(2_100, 6_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     scene.mirror.unsettle(ChunkNo(0), 0);
     scene.disk_goes(1);
     scene.pass(6_100, 8_000);
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::Stale);
 }
 
 /// Both replicas have lost records, and one disk is away while they are compared. It returns in another boot.
@@ -457,7 +457,7 @@ fn a_replica_that_was_waited_for_ends_the_wait_when_it_returns() {
         scene.disk_goes(2);
         scene.submit(1, OpKind::Write, &arena);
         scene.pass(0, 5_000);
-        let states = |scene: &Scene| [0, 1].map(|i| scene.config.chunks[0][i].state == SlotState::InSync);
+        let states = |scene: &Scene| [0, 1].map(|i| scene.config.chunks[0][i].state == ReplicaState::InSync);
         assert_eq!(states(&scene), [true, true], "the second replica is waited for");
         scene.done.clear();
         scene.digests_lost.clear();
@@ -497,19 +497,21 @@ impl Scene {
     fn begins_lost(&mut self, successors: &[u128]) {
         self.config.config += 1;
         let incarnation = self.config.config;
-        let mut slots = self.config.chunks.edit(0);
-        slots.iter_mut().for_each(|slot| slot.state = SlotState::Stale);
-        slots.truncate(2 - successors.len());
-        slots.extend(successors.iter().map(|&disk| Slot {
+        let mut replicas = self.config.chunks.edit(0);
+        replicas
+            .iter_mut()
+            .for_each(|replica| replica.state = ReplicaState::Stale);
+        replicas.truncate(2 - successors.len());
+        replicas.extend(successors.iter().map(|&disk| Replica {
             disk: DiskUuid(disk),
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation,
             boot: BootId::default(),
             power: PowerId::default(),
             lost: true,
             past: Default::default(),
         }));
-        drop(slots);
+        drop(replicas);
         self.mirror.reconfigured(self.config.clone(), &mut self.out);
         self.play();
     }
@@ -654,20 +656,20 @@ fn a_successor_that_lost_its_chunk_is_not_recreated_empty() {
     let recorded = Outcome::Committed(scene.config.clone());
     scene.mirror.decided(recorded, &mut scene.out);
     scene.play();
-    let slots = scene.config.chunks[0].to_vec();
-    let at = slots
+    let replicas = scene.config.chunks[0].to_vec();
+    let at = replicas
         .iter()
-        .position(|slot| !slot.lost)
-        .expect("one slot should be recorded");
-    let disk = slots[at].disk;
+        .position(|replica| !replica.lost)
+        .expect("one replica should be recorded");
+    let disk = replicas[at].disk;
     scene.config.chunks.edit(0)[at].boot = BootId::default();
     scene.disk_goes(disk.0);
     scene.disk_comes(disk.0);
-    *scene.config.chunks.edit(0) = slots;
+    *scene.config.chunks.edit(0) = replicas;
     scene.decide(false);
     scene.pass(2_100, 3_000);
-    let states = scene.config.chunks[0].iter().map(|slot| slot.state);
-    assert_eq!(states.filter(|&state| state == SlotState::InSync).count(), 1);
+    let states = scene.config.chunks[0].iter().map(|replica| replica.state);
+    assert_eq!(states.filter(|&state| state == ReplicaState::InSync).count(), 1);
 }
 
 /// The replica that is away may have other bytes under the same record. Only a new version makes it get the block later.

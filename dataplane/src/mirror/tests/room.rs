@@ -24,8 +24,8 @@ fn a_replica_without_room_serves_when_the_one_that_took_the_write_is_dropped() {
         scene.done,
         [(OpId(1), Err(OpError::NoSpace), true), (OpId(2), Ok(()), true)]
     );
-    let states = [0, 1].map(|slot| scene.config.chunks[0][slot].state);
-    assert_eq!(states, [SlotState::Stale, SlotState::InSync]);
+    let states = [0, 1].map(|replica| scene.config.chunks[0][replica].state);
+    assert_eq!(states, [ReplicaState::Stale, ReplicaState::InSync]);
 }
 
 /// If the write failed and the promotion was committed, the replicas would differ.
@@ -39,8 +39,8 @@ fn a_write_waits_while_the_promotion_of_the_only_replica_with_room_is_undecided(
     assert_eq!(scene.done, []);
     scene.decide(true);
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
-    let states = [0, 1].map(|slot| scene.config.chunks[0][slot].state);
-    assert_eq!(states, [SlotState::Stale, SlotState::InSync]);
+    let states = [0, 1].map(|replica| scene.config.chunks[0][replica].state);
+    assert_eq!(states, [ReplicaState::Stale, ReplicaState::InSync]);
 }
 
 /// The leader gives up a failed disk by itself, and the owner may hear of that before the outcome of its own proposal.
@@ -54,7 +54,7 @@ fn a_replica_that_became_stale_during_its_promotion_gets_no_write() {
     scene.play();
     assert_eq!(scene.done, []);
     scene.config.config += 2;
-    scene.config.chunks.edit(0)[1].state = SlotState::Stale;
+    scene.config.chunks.edit(0)[1].state = ReplicaState::Stale;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.play();
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
@@ -71,7 +71,7 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     scene.mirror.touch(ChunkNo(0));
     scene.pass(5_100, 6_000);
     assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
-    assert_eq!(scene.chunk(0).slots[1].clean, !0);
+    assert_eq!(scene.chunk(0).replicas[1].clean, !0);
     scene.no_room.push(VolumeDisk(0));
     scene.submit(2, OpKind::Write, &arena);
     scene.play();
@@ -82,7 +82,7 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     }
     scene.play();
     scene.pass(6_100, 8_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
     assert_eq!(scene.first[0], scene.first[1]);
 }
 
@@ -106,7 +106,7 @@ fn a_repair_that_the_last_replica_has_no_room_for_is_retried() {
     scene.installs_lost.clear();
     scene.pass(5_200, 7_000);
     assert_eq!(scene.bad, [0; 3]);
-    assert_eq!(scene.config.chunks[0][0].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][0].state, ReplicaState::InSync);
 }
 
 #[test]

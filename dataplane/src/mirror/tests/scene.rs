@@ -1,7 +1,7 @@
 //! The test fixture: a mirror with a driver that simulates its disks and the control state.
 
 use super::super::*;
-use crate::config::{Change, Proposal, Slot, SlotState};
+use crate::config::{Change, Proposal, Replica, ReplicaState};
 use crate::geometry::Geometry;
 use crate::ids::{BLOCK, BootId, CHUNK, ChunkKey, Generation, LayerId, PowerId, VolumeId};
 use crate::memory::{Arena, Payload};
@@ -105,9 +105,9 @@ impl Scene {
 
     /// A volume whose chunks lie on these disks.
     pub(super) fn of(limits: Limits, chunks: &[&[u128]]) -> Self {
-        let slot = |n| Slot {
+        let replica = |n| Replica {
             disk: DiskUuid(n),
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation: 1,
             boot: BootId::default(),
             power: PowerId::default(),
@@ -123,7 +123,7 @@ impl Scene {
             config: 1,
             chunks: chunks
                 .iter()
-                .map(|disks| disks.iter().map(|&n| slot(n)).collect())
+                .map(|disks| disks.iter().map(|&n| replica(n)).collect())
                 .collect(),
             history: Default::default(),
             code: Default::default(),
@@ -353,19 +353,20 @@ impl Scene {
     /// The replicas on a disk: those with a recorded boot, and `begins_lost` ones at any stage of initialization.
     fn held_by(&self, disk: VolumeDisk) -> Vec<Held> {
         let uuid = self.mirror.disk(disk);
-        let slots = (0..).zip(&self.config.chunks).flat_map(|(chunk, slots)| {
-            let slots = slots.iter();
-            slots.map(move |slot| (chunk, slot))
+        let replicas = (0..).zip(&self.config.chunks).flat_map(|(chunk, replicas)| {
+            let replicas = replicas.iter();
+            replicas.map(move |replica| (chunk, replica))
         });
-        let held =
-            slots.filter(|(_, slot)| slot.disk == uuid && (slot.boot != BootId::default() || slot.lost));
-        held.map(|(chunk, slot)| {
+        let held = replicas.filter(|(_, replica)| {
+            replica.disk == uuid && (replica.boot != BootId::default() || replica.lost)
+        });
+        held.map(|(chunk, replica)| {
             let key = ChunkKey {
                 volume: VolumeId(1),
                 layer: LayerId(1),
                 chunk,
             };
-            let incarnation = slot.incarnation;
+            let incarnation = replica.incarnation;
             let suspect = self.suspect.contains(&(disk, chunk));
             Held {
                 chunk: ChunkRef { key, incarnation },
@@ -434,10 +435,10 @@ impl Scene {
         &mut self.mirror.chunks[ChunkNo(c)]
     }
 
-    /// Moves a slot of the first chunk to another disk.
-    pub(super) fn replace(&mut self, slot: usize, disk: u128) {
-        let slot = &mut self.config.chunks.edit(0)[slot];
-        (slot.disk, slot.incarnation) = (DiskUuid(disk), 2);
+    /// Moves a replica of the first chunk to another disk.
+    pub(super) fn replace(&mut self, replica: usize, disk: u128) {
+        let replica = &mut self.config.chunks.edit(0)[replica];
+        (replica.disk, replica.incarnation) = (DiskUuid(disk), 2);
     }
 
     pub(super) fn commit(&mut self, change: &Change) {
@@ -449,19 +450,19 @@ impl Scene {
             unreachable!("the volume has no snapshots")
         };
         for &chunk in chunks {
-            let mut slots = self.config.chunks.edit(chunk as usize);
-            for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
+            let mut replicas = self.config.chunks.edit(chunk as usize);
+            for replica in replicas.iter_mut().filter(|replica| replica.disk == *disk) {
                 match *change {
-                    Change::MarkStale { .. } => slot.state = SlotState::Stale,
-                    Change::StartRebuild { .. } if self.rebuilds => slot.state = SlotState::Rebuilding,
+                    Change::MarkStale { .. } => replica.state = ReplicaState::Stale,
+                    Change::StartRebuild { .. } if self.rebuilds => replica.state = ReplicaState::Rebuilding,
                     Change::StartRebuild { .. }
                     | Change::Swept { .. }
                     | Change::Columns(_)
                     | Change::Lifted(_)
                     | Change::Missing(..) => {}
                     Change::MarkInSync { boot, power, .. } => {
-                        (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
-                        slot.lost = false;
+                        (replica.state, replica.boot, replica.power) = (ReplicaState::InSync, boot, power);
+                        replica.lost = false;
                     }
                 }
             }
@@ -504,8 +505,8 @@ impl Scene {
         scene.disk_comes(2);
         scene.pass(2_100, 5_000);
         assert_eq!(scene.first[0], scene.first[1]);
-        let made = scene.chunk(0).slots.iter().find(|slot| slot.active);
-        assert_eq!(made.map(|slot| slot.clean), Some(!(1 << 5)));
+        let made = scene.chunk(0).replicas.iter().find(|replica| replica.active);
+        assert_eq!(made.map(|replica| replica.clean), Some(!(1 << 5)));
         scene
     }
 }

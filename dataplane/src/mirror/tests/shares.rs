@@ -14,8 +14,8 @@ fn waiting(disks: &[u128], backlog: Backlog) -> Scene {
     }
     match backlog {
         Backlog::OneCopy | Backlog::Rebuild => {
-            let slot = &mut scene.config.chunks.edit(0)[1];
-            (slot.state, slot.incarnation, scene.rebuilds) = (SlotState::Stale, 2, true);
+            let replica = &mut scene.config.chunks.edit(0)[1];
+            (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
         }
         Backlog::Sweep => {}
         Backlog::UrgentSweep | Backlog::Hashing => scene.mirror.hash_replicas(Some(1), &mut scene.out),

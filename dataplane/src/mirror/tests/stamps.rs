@@ -52,7 +52,7 @@ fn what_a_stale_replica_releases_is_acknowledged_only_after_the_stamp() {
         scene.undecided = true;
         scene.mirror.disk_down(DiskUuid(3), &mut scene.out);
         let stamps = renew(&mut scene, |config| {
-            config.chunks.edit(0)[2].state = SlotState::Stale
+            config.chunks.edit(0)[2].state = ReplicaState::Stale
         });
         scene.play();
         assert_eq!(scene.done, [], "{kind:?}");

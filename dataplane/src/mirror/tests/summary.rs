@@ -42,14 +42,14 @@ fn is_skipped(before: Step, after: Step) -> bool {
             .mirror
             .replied(id, Reply::Summary(summary.into()), &mut scene.out);
     }
-    scene.chunk(0).slots[1].clean & 1 != 0
+    scene.chunk(0).replicas[1].clean & 1 != 0
 }
 
 #[test]
 fn a_map_skips_the_regions_that_are_empty_on_both_sides() {
     let arena = Arena::new(1).unwrap();
     holds_without(Bug::MapOfSourceOnly, || {
-        returned(0b100, &arena).chunk(0).slots[1].clean == !0b101
+        returned(0b100, &arena).chunk(0).replicas[1].clean == !0b101
     });
 }
 
@@ -77,7 +77,7 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
             scene.chunk(0).check = 1
         }),
         (Bug::SummarySkipsRotten, NOTHING, |scene, _| {
-            scene.chunk(0).slots[1].rotten = true
+            scene.chunk(0).replicas[1].rotten = true
         }),
     ];
     for (bug, before, after) in cases {

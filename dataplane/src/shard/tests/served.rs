@@ -38,9 +38,9 @@ impl Served {
             let (store, device) = store(up);
             scene.add_disk(*up, DiskService::Store(store, wrap(device)));
         }
-        let slots: Vec<_> = ups.iter().map(|up| slot(up, SlotState::InSync)).collect();
+        let replicas: Vec<_> = ups.iter().map(|up| replica(up, ReplicaState::InSync)).collect();
         let config = VolumeConfig {
-            chunks: [slots].into_iter().collect(),
+            chunks: [replicas].into_iter().collect(),
             ..config(&ups[0])
         };
         scene
@@ -135,14 +135,14 @@ pub(super) fn commit(scene: &mut Scene, volume: VolumeIndex, config: &mut Volume
         unreachable!("the volume has no snapshots")
     };
     for &chunk in chunks {
-        let mut slots = config.chunks.edit(chunk as usize);
-        for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
+        let mut replicas = config.chunks.edit(chunk as usize);
+        for replica in replicas.iter_mut().filter(|replica| replica.disk == *disk) {
             match proposal.change {
-                Change::MarkStale { .. } => slot.state = SlotState::Stale,
+                Change::MarkStale { .. } => replica.state = ReplicaState::Stale,
                 Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) | Change::Missing(..) => {}
-                Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
+                Change::StartRebuild { .. } => replica.state = ReplicaState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
-                    (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)
+                    (replica.state, replica.boot, replica.power) = (ReplicaState::InSync, boot, power)
                 }
             }
         }
@@ -184,13 +184,13 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
         served.scene.shard.command(cut(3_600));
         served.offer(true, 2 * BLOCK);
         served.until(Served::is_answered);
-        assert_eq!((writes(&served), state(&served)), (before, SlotState::Stale));
+        assert_eq!((writes(&served), state(&served)), (before, ReplicaState::Stale));
         served.scene.shard.command(if is_lifted {
             Command::Rehearse(VOLUME, Default::default())
         } else {
             cut(1)
         });
-        served.until(|served| state(served) == SlotState::InSync);
+        served.until(|served| state(served) == ReplicaState::InSync);
         let copied = served
             .scene
             .shard
@@ -211,7 +211,7 @@ fn a_cut_becomes_stable_without_the_ticks_that_would_prepare_its_chunks() {
     let count = 3 * crate::mirror::Limits::default().prepare as usize;
     let mut config = VolumeConfig {
         size: count as u64 * CHUNK,
-        chunks: vec![vec![slot(&up, SlotState::InSync)]; count]
+        chunks: vec![vec![replica(&up, ReplicaState::InSync)]; count]
             .into_iter()
             .collect(),
         ..config(&up)

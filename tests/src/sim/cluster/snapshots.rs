@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use unibody_dataplane::config::SlotState;
+use unibody_dataplane::config::ReplicaState;
 use unibody_dataplane::ids::{BlockMask, ChunkKey, Generation, Version};
 use unibody_dataplane::replica::{ChunkRef, Reply, Request, Span, View};
 use unibody_state::{Command, Keep, Part, Point, Purpose, SnapshotCommand};
@@ -195,7 +195,7 @@ impl Cluster {
         };
         for slot in config.chunks[piece.chunk as usize]
             .iter()
-            .filter(|slot| slot.state == SlotState::InSync)
+            .filter(|slot| slot.state == ReplicaState::InSync)
         {
             let span = Span {
                 chunk: ChunkRef {

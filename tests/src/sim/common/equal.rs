@@ -1,6 +1,6 @@
 //! Checks of the disks after a run. They rely on nothing that the owner does.
 
-use unibody_dataplane::config::{SlotState, VolumeConfig};
+use unibody_dataplane::config::{ReplicaState, VolumeConfig};
 use unibody_dataplane::history::HEAD;
 use unibody_dataplane::ids::{BLOCKS_PER_EXTENT, ChunkKey, DiskUuid, REGIONS_PER_CHUNK, Version};
 use unibody_dataplane::mirror::Mirror;
@@ -62,7 +62,7 @@ pub(crate) fn compare_records(
         let mut first: Option<(DiskUuid, Vec<ExtentImage>)> = None;
         for slot in config.chunks[chunk as usize]
             .iter()
-            .filter(|slot| slot.state == SlotState::InSync)
+            .filter(|slot| slot.state == ReplicaState::InSync)
         {
             let (disk, incarnation, epoch) = (slot.disk, slot.incarnation, Default::default());
             let chunk = ChunkRef { key, incarnation };
@@ -130,7 +130,7 @@ pub(crate) fn compare_bytes(
             chunk: piece.chunk,
         };
         let slots = config.chunks[piece.chunk as usize].iter();
-        let in_sync: Vec<_> = slots.filter(|slot| slot.state == SlotState::InSync).collect();
+        let in_sync: Vec<_> = slots.filter(|slot| slot.state == ReplicaState::InSync).collect();
         let mut copies: Vec<(Buffer, u16)> = Vec::new();
         for slot in in_sync.iter().filter(|_| in_sync.len() > 1) {
             let (memory, incarnation) = (Buffer::new(BLOCKS_PER_EXTENT), slot.incarnation);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use unibody_dataplane::code::Scheme;
 use unibody_dataplane::columns::{Home, HomeState};
-use unibody_dataplane::config::{Code, Slot};
+use unibody_dataplane::config::{Code, Replica};
 use unibody_dataplane::ids::{DiskUuid, EXTENT};
 use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpKind};
 
@@ -23,7 +23,7 @@ impl Meter {
         let chunks = &mut meter.config.chunks;
         chunks.change(0..chunks.len() as u32, |c, slots| {
             *slots = [c, c + 1]
-                .map(|n| Slot {
+                .map(|n| Replica {
                     disk: disk(n),
                     ..slots[0]
                 })

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 pub use device::{Device, Kind};
 use unibody_dataplane::checksum::Crc;
-use unibody_dataplane::config::{Base, Change, Outcome, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Base, Change, Outcome, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::disk::Completion;
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::history::{Epochs, History};
@@ -112,10 +112,10 @@ enum Event {
 }
 
 /// The chunks of a new volume.
-fn new_chunks(bytes: u64) -> Placement<Slot> {
-    let slot = Slot {
+fn new_chunks(bytes: u64) -> Placement<Replica> {
+    let slot = Replica {
         disk: DISK,
-        state: SlotState::InSync,
+        state: ReplicaState::InSync,
         incarnation: 1,
         boot: BootId::default(),
         power: PowerId::default(),

@@ -1,7 +1,7 @@
 //! Replaces disks by older copies of themselves, as when an old image is written back or
 //! attached by mistake. The agent's reaction is a model of `control/src/alone/upkeep.rs`.
 
-use unibody_dataplane::config::{Slot, SlotState};
+use unibody_dataplane::config;
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::Store;
 use unibody_state::{Command, Disk, OlderDisk, ReplicaState};
@@ -88,14 +88,17 @@ impl World {
         let entry = &self.nodes[node];
         let mut others = self.nodes.iter().filter(|other| !other.gone);
         let all = others.all(|other| other.power == entry.power);
-        let keeps = |slot: &Slot| {
+        let keeps = |slot: &config::Replica| {
             let other = self.node(slot.disk).map(|other| &self.nodes[other]);
             let has_all = |other: &Node| {
                 !other.gone && !other.disk.has_unmarked_loss() && (all || slot.power == other.power)
             };
-            slot.state == SlotState::InSync && slot.disk != entry.uuid && other.is_some_and(has_all)
+            slot.state == config::ReplicaState::InSync
+                && slot.disk != entry.uuid
+                && other.is_some_and(has_all)
         };
-        let counts = |slot: &Slot| slot.state == SlotState::InSync && slot.disk == entry.uuid;
+        let counts =
+            |slot: &config::Replica| slot.state == config::ReplicaState::InSync && slot.disk == entry.uuid;
         let config = self.config();
         let mut chunks = config.chunks.iter();
         chunks.all(|slots| !slots.iter().any(counts) || slots.iter().any(keeps))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::config::{SlotState, VolumeConfig};
+use unibody_dataplane::config::{ReplicaState, VolumeConfig};
 use unibody_dataplane::ids::{ChunkKey, DiskUuid, EXTENTS_PER_REGION, Version};
 use unibody_dataplane::mirror::{OpKind, Phase};
 use unibody_dataplane::replica::{ChunkRef, Header, Reply, Request};
@@ -116,7 +116,7 @@ impl World {
                 .iter()
                 .flat_map(|config| &config.chunks)
                 .flatten()
-                .all(|slot| slot.state == SlotState::InSync)
+                .all(|slot| slot.state == ReplicaState::InSync)
     }
 
     pub(super) fn unhealed(&self) -> String {
@@ -177,7 +177,7 @@ impl World {
         let config = self.config();
         for (node, chunk, extent, block) in std::mem::take(&mut self.met) {
             let slots = &config.chunks[chunk as usize];
-            let in_sync = slots.iter().filter(|slot| slot.state == SlotState::InSync);
+            let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);
             let uuid = self.nodes[node].uuid;
             let slot = in_sync.clone().find(|slot| slot.disk == uuid);
             let (Some(slot), true, Damage::Within) = (slot, in_sync.count() > 1, self.profile.damage) else {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Change, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::ids::{DiskUuid, EXTENT, PowerId};
 use unibody_dataplane::mirror::{Limits, Mirror, Phase};
 use unibody_dataplane::store::layout::Layout;
@@ -413,7 +413,7 @@ impl World {
         let safe = configs.iter().flat_map(|config| &config.chunks).all(|slots| {
             !slots.iter().any(|slot| slot.disk == uuid)
                 || slots.iter().any(|slot| {
-                    slot.disk != uuid && slot.state == SlotState::InSync && serving(self, slot.disk)
+                    slot.disk != uuid && slot.state == ReplicaState::InSync && serving(self, slot.disk)
                 })
         });
         let safe = safe && self.has_enough_columns(Disk(uuid), |disk| serving(self, disk.0));
@@ -451,12 +451,12 @@ impl World {
             let slots = &before.chunks[c as usize];
             let was = slots.iter().find(|slot| slot.disk == *disk)?;
             let is = after.chunks[c as usize].iter().find(|slot| slot.disk == *disk)?;
-            if (was.state, is.state) != (SlotState::Rebuilding, SlotState::InSync) {
+            if (was.state, is.state) != (ReplicaState::Rebuilding, ReplicaState::InSync) {
                 return None;
             }
             let other = slots
                 .iter()
-                .find(|slot| slot.state == SlotState::InSync && slot.disk != *disk)?;
+                .find(|slot| slot.state == ReplicaState::InSync && slot.disk != *disk)?;
             Some(other.disk)
         });
         if let Some(disk) = source
@@ -539,8 +539,8 @@ impl World {
         let node = self.random.below(self.nodes.len() as u64) as usize;
         // If a disk is destroyed and the others lose power before its replicas are committed as stale, no owner may give up
         // the lost writes by itself, and there is no command by which an operator could. So avoid losing power until then.
-        let is_lost = |slot: &Slot| {
-            slot.state == SlotState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
+        let is_lost = |slot: &Replica| {
+            slot.state == ReplicaState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
         };
         let is_any_gone = self.nodes.iter().any(|node| node.gone);
         if is_any_gone

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use unibody_dataplane::config::{Slot, SlotState};
+use unibody_dataplane::config::{Replica, ReplicaState};
 use unibody_dataplane::ids::PowerId;
 use unibody_state::{Command, Disk, FoundDisk, Mismatch, Named, RestoredCommand, State};
 
@@ -151,7 +151,7 @@ impl World {
 
     /// Whether a restore explains the owner's report of lost power: a backup cannot rule that out. The guest must lose nothing by it.
     pub(super) fn only_suspects_power_loss(&self) -> bool {
-        let is_adopted = |slot: &Slot| slot.power == PowerId(1);
+        let is_adopted = |slot: &Replica| slot.power == PowerId(1);
         let mut slots = self
             .mirror
             .iter()
@@ -206,8 +206,8 @@ impl World {
         self.check_incarnations()?;
         // A backup from before a chunk's first use knows no power cycle, and nothing gives it away if the loss of power took all writes
         // of that chunk. The manual has the guest restarted, so it relies only on flushes.
-        let is_new = |slot: &Slot| slot.state == SlotState::InSync && slot.power == PowerId::default();
-        let was_used = |(restored, newest): (&[Slot], &[Slot])| {
+        let is_new = |slot: &Replica| slot.state == ReplicaState::InSync && slot.power == PowerId::default();
+        let was_used = |(restored, newest): (&[Replica], &[Replica])| {
             restored.iter().any(is_new) && !newest.iter().any(is_new)
         };
         if self.power_was_lost && self.config().chunks.iter().zip(&newest.chunks).any(was_used) {

@@ -1,7 +1,7 @@
 //! Checks what snapshots show, by reading single replicas as the owner of a clone does: at random moments, and completely at
 //! the end. Then checks that deleting all snapshots leaves one record for each extent.
 
-use unibody_dataplane::config::{Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::ids::{BLOCK, BlockMask, ChunkKey, DiskUuid, Generation, Version};
 use unibody_dataplane::mirror::RequestId;
 use unibody_dataplane::replica::{self, ChunkRef, Header, Reply, Request, Span};
@@ -84,7 +84,7 @@ impl World {
         }
         let piece = config.geometry.piece(block, 16);
         let slots = config.chunks[piece.chunk as usize].iter();
-        let in_sync: Vec<_> = slots.filter(|slot| slot.state == SlotState::InSync).collect();
+        let in_sync: Vec<_> = slots.filter(|slot| slot.state == ReplicaState::InSync).collect();
         let slot = in_sync[choice % in_sync.len()];
 
         let key = ChunkKey {
@@ -280,7 +280,8 @@ impl World {
                         }
                     }
                     let mut slots = config.chunks[c as usize].iter();
-                    let slot = slots.find(|slot| slot.disk == node.uuid && slot.state == SlotState::InSync);
+                    let slot =
+                        slots.find(|slot| slot.disk == node.uuid && slot.state == ReplicaState::InSync);
                     let misses = |(chunk, regions): &(ChunkRef, [u16; 64])| {
                         slot.is_some_and(|slot| (c, slot.incarnation) == (chunk.key.chunk, chunk.incarnation))
                             && regions[(offset >> 20) as usize] >> (offset >> 16 & 15) & 1 == 0
@@ -334,7 +335,7 @@ impl World {
     /// Checks that no record of a deleted snapshot is left. A replica that is not in sync keeps its records, and their branches.
     pub(super) fn check_swept(&mut self) -> Checked {
         let config = self.config();
-        let is_in_sync = |slot: &Slot| slot.state == SlotState::InSync;
+        let is_in_sync = |slot: &Replica| slot.state == ReplicaState::InSync;
         let has_branches =
             !config.history.branches.is_empty() && config.chunks.iter().flatten().all(is_in_sync);
         let mut usage = EpochUsage::new();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use unibody_dataplane::config::SlotState;
+use unibody_dataplane::config::ReplicaState;
 use unibody_dataplane::memory::Payload;
 use unibody_dataplane::mirror::{OpError, OpId, OpKind};
 
@@ -101,7 +101,7 @@ impl World {
         let one = |sector: u64| {
             let slots = &config.chunks[config.geometry.locate(sector * SECTOR as u64).0 as usize];
             let count = |state| slots.iter().filter(|slot| slot.state == state).count();
-            slots.len() > 1 && count(SlotState::InSync) == 1 && count(SlotState::Rebuilding) == 0
+            slots.len() > 1 && count(ReplicaState::InSync) == 1 && count(ReplicaState::Rebuilding) == 0
         };
         let all = op.kind == OpKind::Write && (op.first..op.end).all(one);
         all.then_some((self.owner, config.config))

@@ -4,10 +4,10 @@
 //! region that is newer than all records of another, one of the two disks is an older copy: the other has never got the record, or
 //! has removed it since. Its records in other chunks tell which. Only local disks tell their ages.
 
-use crate::config::SlotState;
+use crate::config::ReplicaState;
 use crate::ids::Version;
 use crate::mirror::Mirror;
-use crate::mirror::parts::chunk::{ReplicaFault, slots, slots_where};
+use crate::mirror::parts::chunk::{ReplicaFault, replicas_in, replicas_where};
 use crate::mirror::parts::index::ChunkNo;
 use crate::replica::Age;
 
@@ -46,10 +46,12 @@ impl Mirror {
                     .get(chunk.key.chunk as usize)
                     .into_iter()
                     .flatten();
-                let wanted = (disk.uuid, chunk.incarnation, SlotState::InSync, false);
+                let wanted = (disk.uuid, chunk.incarnation, ReplicaState::InSync, false);
                 disk.sealed
                     && chunk.key.layer == self.config.head
-                    && list.any(|slot| (slot.disk, slot.incarnation, slot.state, slot.lost) == wanted)
+                    && list.any(|replica| {
+                        (replica.disk, replica.incarnation, replica.state, replica.lost) == wanted
+                    })
             });
         }
         let mut settled = vec![((Version::ZERO, 0), 0); self.config.chunks.len()];
@@ -78,20 +80,20 @@ impl Mirror {
     fn drop_older_replicas(&mut self, chunk_no: ChunkNo, is_older: &[bool]) {
         self.load(chunk_no);
         let chunk = &self.chunks[chunk_no];
-        let older = slots_where(chunk.in_sync, |slot_no| {
-            is_older[usize::from(chunk.slots[usize::from(slot_no)].disk)]
+        let older = replicas_where(chunk.in_sync, |replica_no| {
+            is_older[usize::from(chunk.replicas[usize::from(replica_no)].disk)]
         });
-        let keeps = |slot_no: u8| {
-            let disk = self.disks[usize::from(chunk.slots[usize::from(slot_no)].disk)].uuid;
+        let keeps = |replica_no: u8| {
+            let disk = self.disks[usize::from(chunk.replicas[usize::from(replica_no)].disk)].uuid;
             let mut list = self.config.chunks[chunk_no].iter();
-            list.any(|slot| slot.disk == disk && self.keeps(slot))
+            list.any(|replica| replica.disk == disk && self.keeps(replica))
         };
-        let has_all = |slot_no: u8| {
-            let slot = &chunk.slots[usize::from(slot_no)];
-            slot.present && !slot.suspect && (keeps(slot_no) || !slots(older).any(keeps))
+        let has_all = |replica_no: u8| {
+            let replica = &chunk.replicas[usize::from(replica_no)];
+            replica.present && !replica.suspect && (keeps(replica_no) || !replicas_in(older).any(keeps))
         };
-        if older != 0 && slots(chunk.in_sync & !older).any(has_all) {
-            self.lose_slots(chunk_no, older, ReplicaFault::Data);
+        if older != 0 && replicas_in(chunk.in_sync & !older).any(has_all) {
+            self.lose_replicas(chunk_no, older, ReplicaFault::Data);
         } else if older != 0 {
             self.add_unsettled(chunk_no, u64::MAX);
         }

@@ -8,7 +8,7 @@
 //! Epochs are made equal newest first. So when in-sync replicas differ in such a record, the task first *surveys* the lower epochs.
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::chunk::slots;
+use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::TaskId;
 use crate::mirror::parts::task::{Survey, Task};
 use crate::mirror::{Effect, Mirror};
@@ -18,12 +18,12 @@ impl Task {
     /// The in-sync members that certainly have no record of an extent in the present epoch.
     fn without_record(&self, extent_no: usize) -> impl Iterator<Item = u8> {
         let sound = self.in_sync & !self.suspect & !self.given_up;
-        slots(sound).filter(move |&slot| *self.digest(slot, extent_no) == ExtentDigest::default())
+        replicas_in(sound).filter(move |&replica| *self.digest(replica, extent_no) == ExtentDigest::default())
     }
 
     /// The highest version of an extent's record in the present epoch, on the in-sync members.
     fn version_of(&self, extent_no: usize) -> Version {
-        let versions = slots(self.in_sync).map(|slot| self.digest(slot, extent_no).image.version);
+        let versions = replicas_in(self.in_sync).map(|replica| self.digest(replica, extent_no).image.version);
         versions.max().unwrap_or_default()
     }
 }
@@ -34,10 +34,10 @@ impl Mirror {
         let history = &self.config.history;
         let task = &mut self.tasks[task_id];
         if task.survey.is_running {
-            for slot in slots(task.in_sync) {
+            for replica in replicas_in(task.in_sync) {
                 for extent_no in 0..EXTENTS_PER_REGION {
-                    let version = task.digest(slot, extent_no).image.version;
-                    let newest = &mut task.survey.newest[extent_no][usize::from(slot)];
+                    let version = task.digest(replica, extent_no).image.version;
+                    let newest = &mut task.survey.newest[extent_no][usize::from(replica)];
                     *newest = version.max(*newest);
                 }
             }
@@ -76,15 +76,15 @@ impl Mirror {
         for extent_no in 0..EXTENTS_PER_REGION {
             let task = &mut self.tasks[task_id];
             let version = task.version_of(extent_no);
-            let is_later = |slot: u8| task.survey.newest[extent_no][usize::from(slot)] > version;
+            let is_later = |replica: u8| task.survey.newest[extent_no][usize::from(replica)] > version;
             if version == Version::ZERO || !task.without_record(extent_no).any(is_later) {
                 continue;
             }
-            for slot in slots(task.in_sync) {
-                let digest = task.digests[usize::from(slot)]
+            for replica in replicas_in(task.in_sync) {
+                let digest = task.digests[usize::from(replica)]
                     .as_mut()
                     .expect("every member has answered");
-                let leftover = (task.epoch, slot, extent_no as u8);
+                let leftover = (task.epoch, replica, extent_no as u8);
                 if std::mem::take(&mut digest[extent_no]).image.version != Version::ZERO
                     && !task.leftovers.contains(&leftover)
                 {
