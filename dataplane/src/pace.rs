@@ -25,7 +25,7 @@ pub use reactor::{Facts, Pacing, Volumes};
 pub(crate) use shares::Shares;
 
 use crate::ids::VolumeIndex;
-use crate::mirror::{Allowance, TASKS_USUAL};
+use crate::mirror::{Allowance, RESYNCS_USUAL};
 
 /// A request is slow if it takes this many times the baseline, plus [`SLACK_US`]. That leaves room below 1.5.
 const SLOW: f32 = 1.3;
@@ -47,19 +47,19 @@ pub const FLOOR: u64 = 32 << 20;
 const CEILING: u64 = 4 << 30;
 /// A debt of this many bytes is never forgiven. It is about what one region costs.
 const DEBT: i64 = 4 << 20;
-/// Most regions at a time. Each takes about 1 MiB of memory. Beside guests it is one, and another for each `TASK_RATE`.
-const TASKS_MAX: u16 = 128;
-const TASK_RATE: u64 = 128 << 20;
+/// Most regions at a time. Each takes about 1 MiB of memory. Beside guests it is one, and another for each `RESYNC_RATE`.
+const RESYNCS_MAX: u16 = 128;
+const RESYNC_RATE: u64 = 128 << 20;
 /// The allowance without guests, except for rebuilds (`width`).
 pub const UNPACED: Allowance = Allowance {
-    tasks: TASKS_USUAL,
+    resyncs: RESYNCS_USUAL,
     bytes: u64::MAX,
 };
 /// Further ones while the rate is not used up, as when the round trips of a region are slow.
-const EXTRA_TASKS: u64 = 3;
+const EXTRA_RESYNCS: u64 = 3;
 /// Due regions at a time, or one for each disk of the reactor if that is more. This is all that protects guests from
 /// work that the disks cannot finish in time.
-const DUE_TASKS: u16 = 4;
+const DUE_RESYNCS: u16 = 4;
 /// Guests count as active, and copying as going on, for this long after the last sign of it, milliseconds.
 const HOLD_MS: u64 = 1_000;
 /// The first counts of other nodes arrive within this time. Until then there may be guests.
@@ -263,9 +263,9 @@ pub struct Tick {
     pub only_sweeps: bool,
     /// What it has left to rebuild, weighted by the risk. Only its ratio to that of other reactors matters.
     pub to_rebuild: u64,
-    /// Its tasks that have ended.
+    /// Its resyncs that have ended.
     pub ended: u32,
-    /// The longest time for which a disk has not answered a volume with tasks, milliseconds.
+    /// The longest time for which a disk has not answered a volume with resyncs, milliseconds.
     pub silence: u64,
     /// The disks that its volumes use.
     pub disks: u16,
@@ -382,11 +382,11 @@ impl Pacer {
         if is_first {
             self.guests_until = self.guests_until.max(now + FIRST_COUNTS_MS);
         }
-        let most = if is_rebuild { width } else { TASKS_USUAL };
+        let most = if is_rebuild { width } else { RESYNCS_USUAL };
         if now >= self.guests_until {
             (self.balance, self.step) = (0, (now, pooled, 0));
             return Allowance {
-                tasks: most,
+                resyncs: most,
                 ..UNPACED
             };
         }
@@ -395,9 +395,13 @@ impl Pacer {
         // Neither savings nor debts last long: the first would be a burst, the second a pause.
         let (earned, rate) = ((self.rate * passed.min(100) / 1_000) as i64, self.rate as i64);
         self.balance = (self.balance - spent as i64 + earned).clamp(-DEBT.max(rate / 2), rate / 10);
-        let extra = if self.balance == rate / 10 { EXTRA_TASKS } else { 0 };
+        let extra = if self.balance == rate / 10 {
+            EXTRA_RESYNCS
+        } else {
+            0
+        };
         Allowance {
-            tasks: (1 + extra + self.rate / TASK_RATE).min(most.into()) as u16,
+            resyncs: (1 + extra + self.rate / RESYNC_RATE).min(most.into()) as u16,
             bytes: self.balance.max(0) as u64,
         }
     }
@@ -436,7 +440,7 @@ impl Pacer {
     }
 }
 
-/// Shares a reactor's tasks for due regions among its volumes, in turns.
+/// Shares a reactor's resyncs for due regions among its volumes, in turns.
 #[derive(Debug, Default)]
 pub struct DueTurns {
     /// The volume that had the last turn.
@@ -444,7 +448,7 @@ pub struct DueTurns {
 }
 
 impl DueTurns {
-    /// Which of the `due` volumes get how many further tasks, while `working` ones are in progress on a reactor with so many `disks`.
+    /// Which of the `due` volumes get how many further resyncs, while `working` ones are in progress on a reactor with so many `disks`.
     pub fn grant<'a>(
         &mut self,
         due: &'a mut [VolumeIndex],
@@ -452,16 +456,16 @@ impl DueTurns {
         disks: u16,
         allowance: Allowance,
     ) -> impl Iterator<Item = (VolumeIndex, u16)> + use<'a> {
-        let most = disks.max(DUE_TASKS);
-        let tasks = (most + allowance.tasks).saturating_sub(working).min(most);
+        let most = disks.max(DUE_RESYNCS);
+        let resyncs = (most + allowance.resyncs).saturating_sub(working).min(most);
         due.sort_unstable();
         due.rotate_left(due.partition_point(|&index| Some(index) <= self.last));
-        let chosen = &due[..due.len().min(tasks.into())];
+        let chosen = &due[..due.len().min(resyncs.into())];
         self.last = chosen.last().copied().or(self.last);
         let count = chosen.len() as u16;
         chosen
             .iter()
-            .zip(tasks..)
+            .zip(resyncs..)
             .map(move |(&index, rounded)| (index, rounded / count))
     }
 }

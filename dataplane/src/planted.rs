@@ -82,8 +82,8 @@ pub enum Bug {
     SummaryIgnoresWrite,
     /// Summary: it counts for a region in which a write was in flight when it was asked for.
     SummaryDuringWrite,
-    /// Summary: it counts for a region that a task has changed meanwhile.
-    SummaryIgnoresTask,
+    /// Summary: it counts for a region that a resync has changed meanwhile.
+    SummaryIgnoresResync,
     /// Summary: it counts for a region that needs a resync or a verification.
     SummarySkipsCheck,
     /// Summary: it counts for a replica that was dropped as rotten.
@@ -355,7 +355,7 @@ impl Bug {
     pub const SUMMARY: &'static [Bug] = &[
         Bug::SummaryIgnoresWrite,
         Bug::SummaryDuringWrite,
-        Bug::SummaryIgnoresTask,
+        Bug::SummaryIgnoresResync,
         Bug::SummarySkipsCheck,
         Bug::SummarySkipsRotten,
         Bug::SummaryHidesDoubt,

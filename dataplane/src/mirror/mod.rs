@@ -19,8 +19,8 @@
 //!
 //! `status` reports the state, and `rest` tells when no tick is needed.
 //!
-//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
-//! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
+//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed
+//! resyncs with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Resyncs and edge buffers that are only
 //! kept for requests stuck at abandoned disks do not count towards these limits. Tables grow up to their bound and
 //! never shrink.
 //!
@@ -53,21 +53,21 @@ pub(crate) use parts::deadline;
 use parts::disk::Disks;
 use parts::edge_memory::EdgeMemory;
 use parts::flushes::Flushes;
-use parts::index::{ChunkNo, PieceId, Table, TaskId};
+use parts::index::{ChunkNo, PieceId, ResyncId, Table};
 pub use parts::limits::{Limits, SHORT_OF_SPACE, WINDOW};
 use parts::piece::{Op, Ops, Piece};
 use parts::requests::{Pending, Purpose, Requests};
+use parts::resync::{Resync, Unreadable};
 use parts::schedule::Compares;
 use parts::slab::Slab;
 use parts::sweep_queue::SweepQueue;
 use parts::sync_queue::SyncQueue;
 use parts::tally::{Counts, Tally};
-use parts::task::{Task, Unreadable};
 use parts::timeouts::Timeouts;
 pub use parts::types::{
     Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
-    DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
-    TASKS_USUAL, Verification, VolumeDisk, Wait,
+    DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RESYNCS_USUAL,
+    RequestId, Verification, VolumeDisk, Wait,
 };
 use parts::versions::Versions;
 use parts::write_order::WriteOrder;
@@ -108,7 +108,7 @@ pub struct Mirror {
     edges: EdgeMemory,
     stamping: Stamping,
     // Resync.
-    tasks: Table<TaskId, Task>,
+    resyncs: Table<ResyncId, Resync>,
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
     unreadable: BTreeMap<(ChunkNo, u8), Unreadable>,
@@ -168,7 +168,7 @@ impl Mirror {
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
             stamping: Stamping::default(),
-            tasks: Table::default(),
+            resyncs: Table::default(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
             unsettled: Unsettled::default(),
@@ -384,7 +384,7 @@ impl Mirror {
                 continue;
             }
             if self.sync_idle_work() {
-                self.start_tasks(out);
+                self.start_resyncs(out);
             }
             self.attend(out);
             self.propose(out);
@@ -407,7 +407,7 @@ impl Mirror {
     #[cold]
     fn drain(&mut self, out: &mut Vec<Effect>) {
         if self.ops.iter().any(Op::waits)
-            || self.tasks.iter().any(Task::works)
+            || self.resyncs.iter().any(Resync::works)
             || self.proposed.pending.is_some()
         {
             return;

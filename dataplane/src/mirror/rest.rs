@@ -2,7 +2,7 @@
 //!
 //! Invariant: any work deferred to a later tick either prevents skipping ticks or limits how long they are skipped.
 
-use super::parts::task::Task;
+use super::parts::resync::Resync;
 use super::{Mirror, Phase};
 
 impl Mirror {
@@ -29,7 +29,7 @@ impl Mirror {
             && !self.has_zeros_to_tell()
             && !self.sync_idle_work()
             && self.backlog().is_none()
-            && !self.tasks.iter().any(Task::works);
+            && !self.resyncs.iter().any(Resync::works);
         if !self.flushes.is_idle() || !idle {
             return None;
         }

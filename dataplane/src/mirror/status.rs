@@ -13,12 +13,14 @@ impl Mirror {
         self.tally.exchange(old, new);
     }
 
-    /// Whether work that needs an allowance is in progress, was since [`Mirror::take_spent`], or waits for a free task.
+    /// Whether work that needs an allowance is in progress, was since [`Mirror::take_spent`], or waits for a free resync.
     pub fn is_copying(&self) -> bool {
         let queue = &self.sync_queue;
-        // In a large volume, each tick gives all tasks to comparisons just before the allowance comes.
-        let busy = self.tasks.iter().filter(|task| task.works()).count();
-        queue.paced > 0 || queue.spent > 0 || busy >= usize::from(self.limits.sync.max(queue.allowance.tasks))
+        // In a large volume, each tick gives all resyncs to comparisons just before the allowance comes.
+        let busy = self.resyncs.iter().filter(|resync| resync.works()).count();
+        queue.paced > 0
+            || queue.spent > 0
+            || busy >= usize::from(self.limits.sync.max(queue.allowance.resyncs))
     }
 
     /// An estimate of the work that rebuilds have left, in records. A region without any counts as one.

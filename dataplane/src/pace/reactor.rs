@@ -81,7 +81,7 @@ impl Pacing {
         self.pacer.is_yielding()
     }
 
-    /// Gives out the allowance, and the tasks for due regions, until the next tick.
+    /// Gives out the allowance, and the resyncs for due regions, until the next tick.
     pub fn tick(&mut self, pressure: &Pressure, facts: Facts, volumes: &mut impl Volumes) {
         let shares = &mut self.shares;
         shares.begin();
@@ -113,11 +113,11 @@ impl Pacing {
         let (due, mut working) = (&mut self.due, 0u16);
         due.clear();
         each(volumes, |index, mirror| {
-            working = working.saturating_add(mirror.background_tasks());
+            working = working.saturating_add(mirror.background_resyncs());
             due.extend(mirror.has_due_regions().then_some(index));
         });
-        for (index, tasks) in self.turns.grant(due, working, disks, allowance) {
-            volumes.call(index, |mirror, out| mirror.catch_up(tasks, out));
+        for (index, resyncs) in self.turns.grant(due, working, disks, allowance) {
+            volumes.call(index, |mirror, out| mirror.catch_up(resyncs, out));
         }
         let is_due = |&index: &VolumeIndex| {
             volumes

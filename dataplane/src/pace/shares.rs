@@ -6,7 +6,7 @@
 //! A volume that can do nothing with its part is *stalled*, as when a chunk is unavailable. Its part goes to the next volume
 //! at once, whatever their classes are. It keeps its rank, and is asked again at each tick.
 
-use super::{TASKS_MAX, UNPACED};
+use super::{RESYNCS_MAX, UNPACED};
 use crate::ids::{VOLUMES_MAX, VolumeIndex};
 use crate::mirror::{Allowance, Backlog, Mirror};
 
@@ -57,8 +57,8 @@ impl Shares {
     pub(crate) fn new() -> Self {
         Shares {
             waiting: Vec::with_capacity(VOLUMES_MAX),
-            allowed: Vec::with_capacity(TASKS_MAX.into()),
-            former: Vec::with_capacity(TASKS_MAX.into()),
+            allowed: Vec::with_capacity(RESYNCS_MAX.into()),
+            former: Vec::with_capacity(RESYNCS_MAX.into()),
             is_stalled: vec![false; VOLUMES_MAX],
             ..Shares::default()
         }
@@ -137,19 +137,19 @@ impl Shares {
                 .filter(|one| !self.is_stalled[usize::from(one.index.0)])
                 .count() as u16;
             for one in equals {
-                if left.tasks == 0 {
+                if left.resyncs == 0 {
                     break;
                 }
                 let is_stalled = &mut self.is_stalled[usize::from(one.index.0)];
                 others -= u16::from(!*is_stalled);
-                let parts = left.tasks.min(1 + others);
-                let (tasks, bytes) = (left.tasks / parts, left.bytes / u64::from(parts));
+                let parts = left.resyncs.min(1 + others);
+                let (resyncs, bytes) = (left.resyncs / parts, left.bytes / u64::from(parts));
                 let part = match are_sweeps && one.waits_for_coding {
                     // Writes that wait for the coding are slow because of the pace, so a lower pace would not help them.
                     true => UNPACED,
                     // A stall ends with one region on credit: the debts of less urgent work may never be paid.
                     false => Allowance {
-                        tasks,
+                        resyncs,
                         bytes: bytes.max(u64::from(*is_stalled)),
                     },
                 };
@@ -157,7 +157,7 @@ impl Shares {
                 if *is_stalled {
                     allow(one.index, Allowance::default());
                 } else {
-                    (left.tasks, left.bytes) = (left.tasks - tasks, left.bytes - bytes);
+                    (left.resyncs, left.bytes) = (left.resyncs - resyncs, left.bytes - bytes);
                     self.allowed.push(one.index);
                 }
             }
@@ -188,10 +188,10 @@ mod tests {
     use super::*;
     use crate::mirror::Backlog::{Hashing, OneCopy, Rebuild, Sweep, UrgentSweep, Verifying};
 
-    /// The tasks that each volume has after two ticks. Those in `stuck` begin nothing.
-    fn tasks_of(
+    /// The resyncs that each volume has after two ticks. Those in `stuck` begin nothing.
+    fn resyncs_of(
         backlogs: &[Backlog],
-        tasks: u16,
+        resyncs: u16,
         turn: u64,
         crowded: Option<u16>,
         stuck: &[u16],
@@ -207,10 +207,10 @@ mod tests {
             }));
         for _ in 0..2 {
             shares.give(
-                Allowance { tasks, ..UNPACED },
+                Allowance { resyncs, ..UNPACED },
                 turn * SWEEP_TURN_MS,
                 |index, part| {
-                    given[usize::from(index.0)] = part.tasks;
+                    given[usize::from(index.0)] = part.resyncs;
                     !stuck.contains(&index.0)
                 },
             );
@@ -222,28 +222,28 @@ mod tests {
     fn sweeps_take_turns_behind_rebuilds_and_one_whose_writes_wait_comes_first() {
         let sweeps = [Sweep, Hashing, UrgentSweep, Sweep];
         assert_eq!(
-            [0, 1, 2, 3].map(|turn| tasks_of(&sweeps, 1, turn, None, &[])),
+            [0, 1, 2, 3].map(|turn| resyncs_of(&sweeps, 1, turn, None, &[])),
             [[0, 0, 1, 0], [1, 0, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0]]
         );
-        assert_eq!(tasks_of(&sweeps, 1, 0, Some(3), &[]), [0, 0, 0, 1]);
-        assert_eq!(tasks_of(&sweeps, 9, 0, Some(3), &[]), [3, 0, 3, 3]);
+        assert_eq!(resyncs_of(&sweeps, 1, 0, Some(3), &[]), [0, 0, 0, 1]);
+        assert_eq!(resyncs_of(&sweeps, 9, 0, Some(3), &[]), [3, 0, 3, 3]);
         assert_eq!(
-            tasks_of(&[Sweep, Rebuild, Rebuild], 8, 1, Some(0), &[]),
+            resyncs_of(&[Sweep, Rebuild, Rebuild], 8, 1, Some(0), &[]),
             [0, 4, 4]
         );
-        assert!(tasks_of(&[], 9, 1, None, &[]).is_empty());
+        assert!(resyncs_of(&[], 9, 1, None, &[]).is_empty());
     }
 
     #[test]
-    fn stalled_work_of_any_class_leaves_all_tasks_to_any_other() {
+    fn stalled_work_of_any_class_leaves_all_resyncs_to_any_other() {
         let all = [OneCopy, Rebuild, UrgentSweep, Sweep, Hashing, Verifying];
         for (stuck, other) in all.into_iter().flat_map(|stuck| all.map(|other| (stuck, other))) {
-            for tasks in [1, TASKS_MAX] {
-                let given = tasks_of(&[stuck, stuck, other, stuck], tasks, 0, Some(0), &[0, 1, 3]);
-                assert_eq!(given, [0, 0, tasks, 0], "{other:?} beside {stuck:?}");
+            for resyncs in [1, RESYNCS_MAX] {
+                let given = resyncs_of(&[stuck, stuck, other, stuck], resyncs, 0, Some(0), &[0, 1, 3]);
+                assert_eq!(given, [0, 0, resyncs, 0], "{other:?} beside {stuck:?}");
             }
         }
-        let turns = [1, 2].map(|turn| tasks_of(&[Sweep; 3], 1, turn, Some(0), &[0]));
+        let turns = [1, 2].map(|turn| resyncs_of(&[Sweep; 3], 1, turn, Some(0), &[0]));
         assert_eq!(turns, [[0, 1, 0], [0, 0, 1]]);
     }
 }

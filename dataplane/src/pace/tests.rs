@@ -159,18 +159,18 @@ fn a_guest_that_becomes_slower_by_itself_holds_a_rebuild_at_the_floor_only_until
 }
 
 #[test]
-fn a_rate_that_is_not_used_up_gets_more_tasks() {
+fn a_rate_that_is_not_used_up_gets_more_resyncs() {
     let (pressure, mut pacer) = (Pressure::default(), Pacer::default());
-    let mut tasks = |now| {
+    let mut resyncs = |now| {
         let tick = Tick {
             now,
             second: REST_S,
             has_backlog: true,
             ..Tick::default()
         };
-        pacer.tick(&pressure, tick).tasks
+        pacer.tick(&pressure, tick).resyncs
     };
-    assert_eq!([tasks(50), tasks(150)], [1, 4]);
+    assert_eq!([resyncs(50), resyncs(150)], [1, 4]);
 }
 
 #[test]
@@ -190,12 +190,12 @@ fn a_sweep_yields_more_than_a_rebuild_unless_a_disk_of_any_node_is_short_of_spac
 }
 
 #[test]
-fn volumes_take_turns_at_the_tasks_for_due_regions() {
+fn volumes_take_turns_at_the_resyncs_for_due_regions() {
     let mut turns = DueTurns::default();
     let mut grant = |working| {
         let mut due = [7, 2, 5].map(VolumeIndex);
-        let grants = turns.grant(&mut due, working, 1, Allowance { tasks: 1, bytes: 0 });
-        Vec::from_iter(grants.map(|(index, tasks)| (index.0, tasks)))
+        let grants = turns.grant(&mut due, working, 1, Allowance { resyncs: 1, bytes: 0 });
+        Vec::from_iter(grants.map(|(index, resyncs)| (index.0, resyncs)))
     };
     assert_eq!(grant(0), [(2, 1), (5, 1), (7, 2)]);
     assert_eq!(grant(3), [(2, 1), (5, 1)]);

@@ -1,23 +1,23 @@
 //! How many regions a reactor rebuilds at a time, and at which rate at least.
 //!
-//! Owners do not see each other's requests, so their tasks add up on a disk. The reactors of a cluster therefore share
-//! [`DISK_TASKS`] for each disk, in proportion to what each has left. They then also end at about the same time.
+//! Owners do not see each other's requests, so their resyncs add up on a disk. The reactors of a cluster therefore share
+//! [`DISK_RESYNCS`] for each disk, in proportion to what each has left. They then also end at about the same time.
 //!
 //! All of them may still need the same disk, as when it returns. An owner would abandon it after a few seconds without an answer. So a
-//! reactor begins with one task, takes another for each that ends, and halves their number while a disk is silent.
+//! reactor begins with one resync, takes another for each that ends, and halves their number while a disk is silent.
 
-use super::{FLOOR, TASKS_MAX, TASKS_USUAL, Tick};
+use super::{FLOOR, RESYNCS_MAX, RESYNCS_USUAL, Tick};
 
-/// The tasks of all reactors, for each disk of the cluster.
-const DISK_TASKS: f32 = 4.0;
+/// The resyncs of all reactors, for each disk of the cluster.
+const DISK_RESYNCS: f32 = 4.0;
 /// The same for the least rate, bytes per second. It keeps a hard disk busy for a fiftieth of its time.
 const DISK_FLOOR: u64 = 1 << 20;
-/// Beyond [`TASKS_USUAL`], a reactor has as many tasks as end within this time, milliseconds. That bounds the queue at a slow link.
+/// Beyond [`RESYNCS_USUAL`], a reactor has as many resyncs as end within this time, milliseconds. That bounds the queue at a slow link.
 /// The backlogs are averaged over the same time.
 const PERIOD_MS: f32 = 500.0;
 /// A disk that has not answered for so long has too long a queue.
 const SILENT_MS: u64 = 500;
-/// A reactor that had only one task then has none for so long.
+/// A reactor that had only one resync then has none for so long.
 const PAUSE_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
@@ -26,14 +26,14 @@ pub(super) struct Width {
     own: f32,
     pooled: f32,
     ended: f32,
-    /// The tasks that it has earned besides the first, and until when their number neither falls nor rises.
+    /// The resyncs that it has earned besides the first, and until when their number neither falls nor rises.
     earned: u16,
     held_until: u64,
     paused_until: u64,
 }
 
 impl Width {
-    /// Adds what has happened in so many milliseconds, with the backlog that this reactor and that all have counted. Returns the tasks
+    /// Adds what has happened in so many milliseconds, with the backlog that this reactor and that all have counted. Returns the resyncs
     /// for the next tick.
     pub(super) fn tick(&mut self, ms: u64, (own, pooled): (u64, u64), tick: &Tick) -> u16 {
         let kept = PERIOD_MS / (PERIOD_MS + ms as f32);
@@ -48,10 +48,10 @@ impl Width {
         } else if tick.now >= self.held_until.max(self.paused_until) {
             self.earned = self
                 .earned
-                .saturating_add(tick.ended.min(TASKS_MAX.into()) as u16);
+                .saturating_add(tick.ended.min(RESYNCS_MAX.into()) as u16);
         }
-        let share = (self.share() * DISK_TASKS * f32::from(tick.disks)).ceil() as u16;
-        let most = share.clamp(1, (self.ended as u16).clamp(TASKS_USUAL, TASKS_MAX));
+        let share = (self.share() * DISK_RESYNCS * f32::from(tick.disks)).ceil() as u16;
+        let most = share.clamp(1, (self.ended as u16).clamp(RESYNCS_USUAL, RESYNCS_MAX));
         self.earned = self.earned.min(most - 1);
         (1 + self.earned) * u16::from(tick.now >= self.paused_until)
     }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_are_earned_and_a_silent_disk_halves_them_until_none_is_left() {
+    fn resyncs_are_earned_and_a_silent_disk_halves_them_until_none_is_left() {
         let mut width = Width::default();
         let mut tick = |now, ended, silence| {
             let tick = Tick {

@@ -10,7 +10,7 @@ enum Bug {
     WritesReachBoth,
     IgnoresWrite,
     DuringWrite,
-    IgnoresTask,
+    IgnoresResync,
     SkipsCheck,
     SkipsRotten,
     HidesDoubt,
@@ -101,9 +101,9 @@ impl Model {
                 let [source, own] = self.answers;
                 let is_equal = source.is_some() && source == own
                     || source == Some([0; 2]) && self.has(Bug::OfSourceOnly);
-                let needs_task = self.needs_check && !self.has(Bug::SkipsCheck)
+                let needs_resync = self.needs_check && !self.has(Bug::SkipsCheck)
                     || self.is_rotten && !self.has(Bug::SkipsRotten);
-                self.is_clean = is_equal && self.is_untouched && !needs_task;
+                self.is_clean = is_equal && self.is_untouched && !needs_resync;
             }
             Step::Write => {
                 self.writing = [true, self.is_clean || self.has(Bug::WritesReachBoth)];
@@ -119,7 +119,7 @@ impl Model {
             // A repair leaves out a replica that is not clean, if operations wait for it.
             Step::Lock => {
                 self.repairing = [true, self.is_clean];
-                self.is_untouched &= self.has(Bug::IgnoresTask);
+                self.is_untouched &= self.has(Bug::IgnoresResync);
             }
             Step::Repair => {
                 for n in (0..2).filter(|&n| std::mem::take(&mut self.repairing[n])) {
@@ -201,7 +201,7 @@ fn each_exception_is_needed() {
         WritesReachBoth,
         IgnoresWrite,
         DuringWrite,
-        IgnoresTask,
+        IgnoresResync,
         SkipsCheck,
         SkipsRotten,
         HidesDoubt,

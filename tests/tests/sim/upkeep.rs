@@ -73,7 +73,7 @@ fn a_short_discard_of_two_copies_takes_few_flushes() {
 #[test]
 fn coding_takes_few_operations_and_shares_its_flushes() {
     let paced = Allowance {
-        tasks: 1,
+        resyncs: 1,
         bytes: FLOOR / 10,
     };
     let costs = [UNPACED, paced].map(|allowance| {

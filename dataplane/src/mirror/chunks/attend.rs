@@ -211,7 +211,7 @@ impl Mirror {
             replica.lost_unflushed &= faulty;
             (replica.counted, replica.faulty, replica.alone) = (counted, faulty, alone);
         }
-        // Pieces and tasks may wait for this change.
+        // Pieces and resyncs may wait for this change.
         self.agenda.changed = true;
         self.agenda.changed_in_use |= chunk.pieces > 0;
         self.recount(chunk_no);
@@ -247,7 +247,7 @@ impl Mirror {
         }
     }
 
-    /// Checks all pieces and tasks again after chunks changed.
+    /// Checks all pieces and resyncs again after chunks changed.
     #[cold]
     pub(in crate::mirror) fn recheck_all(&mut self, out: &mut Vec<Effect>) {
         if !self.is_active() {
@@ -273,7 +273,7 @@ impl Mirror {
                 self.recheck_piece(piece_id, out);
             }
         }
-        self.end_failed_tasks();
+        self.end_failed_resyncs();
         self.end_failed_jobs(out);
         self.flush_progress(out);
     }

@@ -107,9 +107,9 @@ impl Mirror {
         }
         assert_eq!(flushing, self.flushes.pieces());
         let paced = self
-            .tasks
+            .resyncs
             .iter()
-            .filter(|task| task.works() && task.work.is_paced());
+            .filter(|resync| resync.works() && resync.work.is_paced());
         assert_eq!(
             paced.count() + self.paced_jobs(),
             usize::from(self.sync_queue.paced)

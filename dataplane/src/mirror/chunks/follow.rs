@@ -100,7 +100,7 @@ impl Mirror {
                 }
                 self.set_change(chunk_no, replica_no, None);
                 self.chunks[chunk_no].replicas[replica_no].used = false;
-                self.fail_tasks(chunk_no);
+                self.fail_resyncs(chunk_no);
                 self.refresh(chunk_no);
                 let mut left = self.chunks[chunk_no].replicas.iter();
                 if !left.any(|replica| replica.used && replica.disk == there.disk) {

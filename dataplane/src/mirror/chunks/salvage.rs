@@ -4,9 +4,9 @@ use crate::config::Salvage;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::{ChunkNo, PieceId, TaskId};
+use crate::mirror::parts::index::{ChunkNo, PieceId, ResyncId};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::Stage;
+use crate::mirror::parts::resync::Stage;
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentDigest, ExtentImage, Request};
@@ -61,27 +61,27 @@ impl Mirror {
         replica.past.is_old && !replica.present && self.disks[usize::from(replica.disk)].sealed
     }
 
-    /// Hides from a task's plans the records above epoch zero that only an old copy has. They are removed last and oldest first, or a
+    /// Hides from a resync's plans the records above epoch zero that only an old copy has. They are removed last and oldest first, or a
     /// salvage after an interrupted resync would show the data beneath them.
-    pub(in crate::mirror) fn defer_leftovers(&mut self, task_id: TaskId) {
-        let task = &mut self.tasks[task_id];
-        if task.epoch == Version::ZERO {
+    pub(in crate::mirror) fn defer_leftovers(&mut self, resync_id: ResyncId) {
+        let resync = &mut self.resyncs[resync_id];
+        if resync.epoch == Version::ZERO {
             return;
         }
-        let chunk = &self.chunks[task.chunk];
-        let behind = replicas_in(task.members & !task.in_sync & !chunk.equal(task.region));
+        let chunk = &self.chunks[resync.chunk];
+        let behind = replicas_in(resync.members & !resync.in_sync & !chunk.equal(resync.region));
         for replica in behind.filter(|&replica| chunk.replicas[usize::from(replica)].past.is_old) {
             for extent_no in 0..EXTENTS_PER_REGION {
                 let mut in_sync =
-                    replicas_in(task.in_sync).flat_map(|other| &task.digests[usize::from(other)]);
+                    replicas_in(resync.in_sync).flat_map(|other| &resync.digests[usize::from(other)]);
                 if in_sync.all(|digest| digest[extent_no] == ExtentDigest::default())
-                    && let Some(digest) = &mut task.digests[usize::from(replica)]
+                    && let Some(digest) = &mut resync.digests[usize::from(replica)]
                     && digest[extent_no].image.version != Version::ZERO
                 {
                     digest[extent_no] = ExtentDigest::default();
-                    let leftover = (task.epoch, replica, extent_no as u8);
-                    if !task.leftovers.contains(&leftover) {
-                        task.leftovers.push(leftover);
+                    let leftover = (resync.epoch, replica, extent_no as u8);
+                    if !resync.leftovers.contains(&leftover) {
+                        resync.leftovers.push(leftover);
                     }
                 }
             }
@@ -89,19 +89,19 @@ impl Mirror {
     }
 
     /// Starts to remove the leftovers of the oldest epoch. Returns false if there are none.
-    pub(in crate::mirror) fn remove_leftovers(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
-        let Some(&(oldest, ..)) = self.tasks[task_id].leftovers.last() else {
+    pub(in crate::mirror) fn remove_leftovers(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) -> bool {
+        let Some(&(oldest, ..)) = self.resyncs[resync_id].leftovers.last() else {
             return false;
         };
-        self.tasks[task_id].stage = Stage::Clearing;
-        while let Some((epoch, replica, extent_no)) = self.tasks[task_id]
+        self.resyncs[resync_id].stage = Stage::Clearing;
+        while let Some((epoch, replica, extent_no)) = self.resyncs[resync_id]
             .leftovers
             .pop_if(|(epoch, ..)| *epoch == oldest)
         {
-            let task = &self.tasks[task_id];
+            let resync = &self.resyncs[resync_id];
             let request = Request::Install {
-                chunk: self.chunk_ref(task.chunk, replica),
-                extent: task.extent(extent_no.into()),
+                chunk: self.chunk_ref(resync.chunk, replica),
+                extent: resync.extent(extent_no.into()),
                 epoch,
                 ordered: true,
                 bad: 0,
@@ -109,7 +109,7 @@ impl Mirror {
                 write: 0,
                 data: Payload::NONE,
             };
-            self.send_step(task_id, Step::Install { replica }, replica, request, out);
+            self.send_step(resync_id, Step::Install { replica }, replica, request, out);
         }
         true
     }

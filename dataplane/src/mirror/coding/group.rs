@@ -5,9 +5,9 @@ use std::ops::{Index, IndexMut};
 
 use crate::code::{COLUMNS_MAX, Group};
 use crate::mirror::Backlog;
+use crate::mirror::parts::resync::Unreadable;
 use crate::mirror::parts::schedule::Compares;
 use crate::mirror::parts::set::ChunkSet;
-use crate::mirror::parts::task::Unreadable;
 
 /// How far this owner has got with a home since its disk was sealed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

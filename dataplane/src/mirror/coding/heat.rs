@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use crate::mirror::Backlog;
 use crate::mirror::parts::index::{ChunkNo, Table};
 use crate::mirror::parts::limits::{CROWDED, EXHAUSTED, RESERVED, SHORT_OF_SPACE};
+use crate::mirror::parts::resync::Errand;
 use crate::mirror::parts::set::{ChunkSet, Turns};
-use crate::mirror::parts::task::Errand;
 use crate::stripe::Urge;
 
 /// Most errands that writes cause. Further regions wait until there are fewer, or until they are cold.

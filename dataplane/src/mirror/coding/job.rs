@@ -8,7 +8,7 @@ use super::sheet::Sheet;
 use crate::code::{ColumnMask, Group};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::index::ChunkNo;
-use crate::mirror::parts::task::Errand;
+use crate::mirror::parts::resync::Errand;
 use crate::replica::ChunkRef;
 use crate::stripe::{self, Plan, Record};
 

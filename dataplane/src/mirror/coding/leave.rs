@@ -9,7 +9,7 @@ use crate::config::Change;
 use crate::mirror::Mirror;
 use crate::mirror::parts::index::{ChunkNo, Number};
 use crate::mirror::parts::limits::FULL;
-use crate::mirror::parts::task::Errand;
+use crate::mirror::parts::resync::Errand;
 use crate::stripe::Urge;
 
 /// Most bands that are looked at in a tick. Those without stripes leave together.

@@ -92,10 +92,10 @@ impl Mirror {
         {
             from = first + 1;
             let homes = self.config.code.columns.of_group(self.group_at(first));
-            let tasks = homes.map(|(_, home)| {
-                self.disks[usize::from(self.disks.known(home.disk))].tasks[usize::from(!home.is_whole())]
+            let resyncs = homes.map(|(_, home)| {
+                self.disks[usize::from(self.disks.known(home.disk))].resyncs[usize::from(!home.is_whole())]
             });
-            choice.offer(tasks.max().unwrap_or(0), first);
+            choice.offer(resyncs.max().unwrap_or(0), first);
         }
         let best = choice.best();
         self.sync_queue.is_blocked |= best.is_none();

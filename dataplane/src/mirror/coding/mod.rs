@@ -165,7 +165,7 @@ impl Mirror {
         } = &self.coding;
         let rows = |rows: u64, is_blocked| Remaining {
             regions: rows,
-            tasks: rows,
+            resyncs: rows,
             is_blocked,
         };
         let is_away = || {
@@ -182,7 +182,7 @@ impl Mirror {
             Chore::Code => Remaining {
                 regions: heat.queued() + self.visits() as u64,
                 // One visit sinks a region, and an errand sheds it.
-                tasks: 2 * heat.queued() - heat.errands(),
+                resyncs: 2 * heat.queued() - heat.errands(),
                 is_blocked: heat.queued() > 0 && is_away(),
             },
             Chore::Merge | Chore::Scrub => Remaining::default(),
@@ -200,11 +200,11 @@ impl Mirror {
             if !self.may_catch_up(chore) {
                 return;
             }
-            let (tasks, bytes) = (self.sync_queue.paced + 1, u64::MAX);
-            let usual = std::mem::replace(&mut self.sync_queue.allowance, Allowance { tasks, bytes });
+            let (resyncs, bytes) = (self.sync_queue.paced + 1, u64::MAX);
+            let usual = std::mem::replace(&mut self.sync_queue.allowance, Allowance { resyncs, bytes });
             self.start_mends(out);
             self.sync_queue.allowance = usual;
-            if self.sync_queue.paced < tasks {
+            if self.sync_queue.paced < resyncs {
                 return;
             }
             self.chores.deadlines[chore as usize].begin();
@@ -223,7 +223,7 @@ impl Mirror {
     /// The visits in progress.
     fn visits(&self) -> usize {
         self.coding.jobs.iter().filter(|job| job.visit.is_some()).count()
-            + self.tasks.iter().filter(|task| task.codes()).count()
+            + self.resyncs.iter().filter(|resync| resync.codes()).count()
     }
 
     /// When the coded layer needs the next tick.

@@ -5,7 +5,7 @@ use crate::code::Group;
 use crate::config::ReplicaState;
 use crate::mirror::parts::index::ChunkNo;
 use crate::mirror::parts::requests::Purpose;
-use crate::mirror::parts::task::{Errand, PAUSE_MS, Work};
+use crate::mirror::parts::resync::{Errand, PAUSE_MS, Work};
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
@@ -127,7 +127,7 @@ impl Mirror {
             self.coding.next_poll = self.now + POLL_MS;
             self.ask_for_room(out);
         }
-        self.sync_queue.tasks_due |= self.is_making_room();
+        self.sync_queue.resyncs_due |= self.is_making_room();
         for _ in 0..SCANS {
             let Some(chunk_no) = self.coding.heat.next_to_scan() else {
                 return;

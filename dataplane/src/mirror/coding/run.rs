@@ -8,7 +8,7 @@ use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION
 use crate::memory::Payload;
 use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::{JobStep, Pending, Purpose};
-use crate::mirror::parts::task::Unreadable;
+use crate::mirror::parts::resync::Unreadable;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Reply, Request, Span, Status, View};
@@ -449,7 +449,7 @@ impl Mirror {
         let job = &mut self.coding.jobs[job_id];
         job.stage = if job.out == 0 { Stage::Idle } else { Stage::Left };
         self.sync_queue.end(job.is_paced());
-        self.sync_queue.tasks_due = true;
+        self.sync_queue.resyncs_due = true;
         let (group, row, failed) = (job.group, job.row, job.failed);
         let needs_repair = job.surprised && job.cause != Cause::Repair;
         let has_sunk = job.visit.is_some() && !failed && job.members.iter().any(|member| member.is_changed);

@@ -6,7 +6,7 @@ use crate::memory::Payload;
 use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::JobId;
 use crate::mirror::parts::requests::JobStep;
-use crate::mirror::parts::task::{Errand, Ripe};
+use crate::mirror::parts::resync::{Errand, Ripe};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request};

@@ -8,7 +8,7 @@ use crate::columns::{Columns, Home, HomeState};
 use crate::config::Change;
 use crate::ids::REGIONS_PER_CHUNK;
 use crate::mirror::parts::requests::{HomeStep, Pending, Purpose};
-use crate::mirror::parts::task::UNREADABLE_MS;
+use crate::mirror::parts::resync::UNREADABLE_MS;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
@@ -261,7 +261,7 @@ impl Mirror {
             };
             self.tend(self.group_at(first), out);
         }
-        self.sync_queue.tasks_due |= [Cause::Repair, Cause::Read, Cause::Compare]
+        self.sync_queue.resyncs_due |= [Cause::Repair, Cause::Read, Cause::Compare]
             .iter()
             .any(|&cause| self.coding.groups.next(cause).is_some());
     }

@@ -15,7 +15,7 @@ use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::{ChunkNo, JobId, PieceId};
 use crate::mirror::parts::piece::{PieceKind, Stage};
 use crate::mirror::parts::requests::{Pending, Purpose};
-use crate::mirror::parts::task::Work;
+use crate::mirror::parts::resync::Work;
 use crate::mirror::{Effect, Mirror, OpKind};
 use crate::planted::{self, Bug};
 use crate::stripe::Urge;

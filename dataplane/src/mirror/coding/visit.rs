@@ -1,6 +1,6 @@
 //! A visit takes each stripe of a region one step further, as [`stripe`] plans.
 //!
-//! It begins as a resync task, which locks the region, makes its replicas equal and merges twins. Records are shed by a second
+//! It begins as a resync, which locks the region, makes its replicas equal and merges twins. Records are shed by a second
 //! visit, when their stripe is *ripe*: it was flushed some time ago, and no column has left since. A copy of a disk from its last
 //! seconds can pass for the disk, and nothing would show that it lacks the stripe.
 
@@ -11,10 +11,10 @@ use crate::code::{ColumnMask, Group, members};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENT, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::{JobId, TaskId};
+use crate::mirror::parts::index::{JobId, ResyncId};
 use crate::mirror::parts::limits::FULL;
 use crate::mirror::parts::requests::{JobStep, Purpose};
-use crate::mirror::parts::task::Errand;
+use crate::mirror::parts::resync::Errand;
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request, Span, View};
@@ -24,16 +24,16 @@ use crate::stripe::{self, Plan, Record, Step, Stripe, Urge};
 const RAISE_BYTES: u64 = 512;
 
 impl Mirror {
-    /// Continues a task whose replicas are equal. Returns whether a job has taken over its lock.
+    /// Continues a resync whose replicas are equal. Returns whether a job has taken over its lock.
     pub(in crate::mirror) fn begin_visit(
         &mut self,
-        task_id: TaskId,
+        resync_id: ResyncId,
         errand: Errand,
         out: &mut Vec<Effect>,
     ) -> bool {
-        let task = &self.tasks[task_id];
-        let place @ (chunk_no, region) = (task.chunk, task.region);
-        if task.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(chunk_no)) {
+        let resync = &self.resyncs[resync_id];
+        let place @ (chunk_no, region) = (resync.chunk, resync.region);
+        if resync.given_up != 0 && !(errand.urge == Urge::Leave && self.is_uncovered(chunk_no)) {
             // What the mirror lacks here is lost, whatever lies beneath.
             if !self.is_uncovered(chunk_no) {
                 self.has_left(place);
@@ -41,11 +41,11 @@ impl Mirror {
             return false;
         }
         // A sink would keep one of several copies before anybody has chosen.
-        let is_unsure = task.in_doubt != 0 || task.has_overflowed || !self.divergences().is_empty();
+        let is_unsure = resync.in_doubt != 0 || resync.has_overflowed || !self.divergences().is_empty();
         let is_free =
             |&group: &Group| self.busy_rows(group, true) >> group.scheme.row(chunk_no.0, region) & 1 == 0;
         let chunk = &self.chunks[chunk_no];
-        let is_same = task.members == chunk.in_sync | chunk.active & !chunk.lost;
+        let is_same = resync.members == chunk.in_sync | chunk.active & !chunk.lost;
         let unripe = self.coding.groups.unripe.oldest();
         let is_early = errand
             .ripe
@@ -54,7 +54,7 @@ impl Mirror {
         let is_batched = self.coding.heat.fill < FULL && errand.urge != Urge::Trim;
         // A rebuilding replica could be the only one that keeps a merge, and no dirty mark would tell.
         let may_merge =
-            is_batched && task.merge_max > 0 && task.given_up == 0 && task.members == task.in_sync;
+            is_batched && resync.merge_max > 0 && resync.given_up == 0 && resync.members == resync.in_sync;
         let Some(group) = self
             .group_for(chunk_no, errand.urge)
             .filter(is_free)
@@ -68,18 +68,18 @@ impl Mirror {
             return false;
         };
         let job_id = self.begin_job(group, group.scheme.row(chunk_no.0, region), Cause::Sweep, out);
-        if self.tasks[task_id].verifies_next && !self.is_hopeless(job_id, Trouble::Coding) {
+        if self.resyncs[resync_id].verifies_next && !self.is_hopeless(job_id, Trouble::Coding) {
             self.check_region(place);
         }
-        let (job, task) = (&mut self.coding.jobs[job_id], &mut self.tasks[task_id]);
+        let (job, resync) = (&mut self.coding.jobs[job_id], &mut self.resyncs[resync_id]);
         let count = EXTENTS_PER_REGION / group.scheme.data() as usize;
         let first = usize::from(region) * count % EXTENTS_PER_REGION;
         job.stripes = first..first + count;
         job.visit = Some(Box::new(Visit {
             place,
             errand,
-            replicas: task.members,
-            records: std::mem::take(&mut task.kept),
+            replicas: resync.members,
+            records: std::mem::take(&mut resync.kept),
             since: self.versions.last(),
             plans: Default::default(),
             is_batched,

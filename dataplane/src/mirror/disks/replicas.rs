@@ -117,9 +117,9 @@ impl Mirror {
             self.refresh(chunk_no);
         }
         let replicas = &self.disks[usize::from(disk_no)].replicas;
-        self.tasks
+        self.resyncs
             .iter_mut()
-            .for_each(|task| task.fail_on(|chunk_no| replicas.contains(chunk_no)));
+            .for_each(|resync| resync.fail_on(|chunk_no| replicas.contains(chunk_no)));
         self.coding.fail_visits(|chunk_no| replicas.contains(chunk_no));
         // Unreadable blocks get a new grace period when the disk returns.
         let chunks = &self.chunks;
@@ -143,6 +143,6 @@ impl Mirror {
             }
         }
         self.refresh(chunk_no);
-        self.fail_tasks(chunk_no);
+        self.fail_resyncs(chunk_no);
     }
 }

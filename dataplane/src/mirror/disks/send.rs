@@ -209,7 +209,7 @@ impl Mirror {
             Purpose::Room => self.room_reply(disk_no, reply),
             Purpose::LateEdge { pair } => self.late_edge(pair, out),
             Purpose::Confirm { .. } => self.confirmed(pending, reply, out),
-            Purpose::Task { task, step } => self.task_reply(task, step, pending, reply, out),
+            Purpose::Resync { resync, step } => self.resync_reply(resync, step, pending, reply, out),
         }
     }
 }

@@ -50,7 +50,7 @@ impl Mirror {
             self.refused(chunk_no, replica, pending.incarnation, status, piece_id, out);
         }
         if self.pieces[piece_id].stage == Stage::Ended {
-            self.sync_queue.tasks_due = true; // A resync task may be waiting for this request to end.
+            self.sync_queue.resyncs_due = true; // A resync may be waiting for this request to end.
             return self.piece_released(piece_id, out);
         }
         if let Purpose::Edge { edge, .. } = pending.purpose {

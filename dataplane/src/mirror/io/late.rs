@@ -83,7 +83,7 @@ impl Mirror {
             let disk_no = usize::from(pending.disk);
             let changes = self.changed_by(pending.purpose).is_some();
             let flushes = match pending.purpose {
-                Purpose::Task { step, .. } => matches!(step, Step::Flush { .. }),
+                Purpose::Resync { step, .. } => matches!(step, Step::Flush { .. }),
                 // Nothing but the end of its disk ends a request of the coded layer.
                 purpose => matches!(
                     purpose,
@@ -122,8 +122,8 @@ impl Mirror {
                 {
                     (self.pieces[piece].chunk, replica)
                 }
-                Purpose::Task { task, step } if self.tasks[task].works() => {
-                    (self.tasks[task].chunk, step.replica())
+                Purpose::Resync { resync, step } if self.resyncs[resync].works() => {
+                    (self.resyncs[resync].chunk, step.replica())
                 }
                 _ => continue,
             };
@@ -140,7 +140,7 @@ impl Mirror {
                     }
                     (piece.reads(), if piece.reads() { piece.tried } else { 0 })
                 }
-                Purpose::Task { task, step } => (false, self.tasks[task].lacking(step)),
+                Purpose::Resync { resync, step } => (false, self.resyncs[resync].lacking(step)),
                 _ => (false, 0),
             };
             if others == 0 {

@@ -37,8 +37,8 @@ impl Mirror {
     pub(super) fn leave(&mut self, piece_id: PieceId) {
         let (chunk_no, region) = self.pieces[piece_id].place();
         let chunk = &self.chunks[chunk_no];
-        // A task may wait until no piece holds a block of the region.
-        self.sync_queue.tasks_due |= chunk.locked >> region & 1 != 0;
+        // A resync may wait until no piece holds a block of the region.
+        self.sync_queue.resyncs_due |= chunk.locked >> region & 1 != 0;
         let held = self.is_starting() || chunk.hold() >> region & 1 != 0;
         self.conflicts.leave(&mut self.pieces, piece_id, held);
     }
@@ -55,7 +55,7 @@ impl Mirror {
     pub(in crate::mirror) fn step_back(&mut self, piece_id: PieceId) {
         self.conflicts.step_back(&mut self.pieces, piece_id);
         let (chunk, region) = self.pieces[piece_id].place();
-        self.sync_queue.tasks_due |= self.chunks[chunk].locked >> region & 1 != 0;
+        self.sync_queue.resyncs_due |= self.chunks[chunk].locked >> region & 1 != 0;
     }
 
     /// Whether no piece holds a block of the region, and no abandoned write to it may still land on a trusted in-sync
@@ -95,7 +95,7 @@ impl Mirror {
                 step: crate::mirror::parts::requests::JobStep::Change { chunk, .. },
                 ..
             } => Some(chunk),
-            Purpose::Task { task, step } if step.changes() => Some(self.tasks[task].chunk),
+            Purpose::Resync { resync, step } if step.changes() => Some(self.resyncs[resync].chunk),
             _ => None,
         }
     }

@@ -24,7 +24,7 @@ impl Mirror {
                         time_of(piece) / u64::from(self.pieces[piece].out.max(1)),
                     );
                 }
-                Purpose::Task { .. } | Purpose::Job { .. } => {
+                Purpose::Resync { .. } | Purpose::Job { .. } => {
                     report(Wait::Background { disk, is_rebuild }, time);
                 }
                 _ => {}

@@ -176,7 +176,7 @@ pub(crate) struct Shortcut {
     pub(crate) needs_map: bool,
     /// Regions that have records on both sides, and no summary yet.
     pub(crate) to_summarise: u64,
-    /// A task waits for maps or summaries. No write and no other task has reached these regions since it asked.
+    /// A resync waits for maps or summaries. No write and no other resync has reached these regions since it asked.
     pub(crate) is_asked: bool,
     pub(crate) untouched: u64,
     /// Regions whose bad block has waited for an old copy. They are verified when the next replica begins, since their records are equal.
@@ -207,7 +207,7 @@ pub(crate) struct Chunk {
     pub(crate) unsettled: u64,
     /// Regions in which only the interrupted writes of this owner can be torn.
     pub(crate) intact: u64,
-    /// Regions locked by a resync task.
+    /// Regions locked by a resync.
     pub(crate) locked: u64,
     /// Regions whose resync waits for a retry: it has found no room on the last replica, or needs an old copy (`repair`).
     pub(crate) starved: u64,
@@ -342,7 +342,7 @@ impl Chunk {
         self.unsettled | self.check | self.thorough | self.unclean_regions()
     }
 
-    /// The regions in which no task can begin now.
+    /// The regions in which no resync can begin now.
     pub(crate) fn busy(&self) -> u64 {
         self.locked | self.starved
     }

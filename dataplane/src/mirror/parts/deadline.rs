@@ -13,8 +13,8 @@ const DUE_MAX: f64 = 256.0;
 pub(crate) struct Remaining {
     /// The regions that may need work, including those in progress. Its decreases count as progress.
     pub(crate) regions: u64,
-    /// An estimate of the tasks that have yet to begin.
-    pub(crate) tasks: u64,
+    /// An estimate of the resyncs that have yet to begin.
+    pub(crate) resyncs: u64,
     /// The work waits for something that has an alert of its own, so the time does not count.
     pub(crate) is_blocked: bool,
 }
@@ -29,9 +29,9 @@ pub(crate) struct Deadline {
     /// The age of the round, and the regions that it has left.
     age: u64,
     round: u64,
-    /// The tasks that should have begun by now.
+    /// The resyncs that should have begun by now.
     due: f64,
-    /// The part of a task that is due at the start.
+    /// The part of a resync that is due at the start.
     phase: f64,
 }
 
@@ -63,12 +63,12 @@ impl Deadline {
             (self.age, self.round, self.due) = (0, remaining.regions, self.phase);
             return;
         }
-        let (tasks, time_left) = (remaining.tasks as f64, self.aim.saturating_sub(self.age));
+        let (resyncs, time_left) = (remaining.resyncs as f64, self.aim.saturating_sub(self.age));
         self.due = match passed < time_left {
-            true => (self.due + (tasks - self.due) * passed as f64 / time_left as f64)
-                .min(tasks)
+            true => (self.due + (resyncs - self.due) * passed as f64 / time_left as f64)
+                .min(resyncs)
                 .min(DUE_MAX),
-            false => tasks,
+            false => resyncs,
         };
         self.age += if before.is_blocked { 0 } else { passed };
         self.round = self
@@ -84,18 +84,18 @@ impl Deadline {
         self.due >= 1.0
     }
 
-    /// Notes that a task has begun, due or not.
+    /// Notes that a resync has begun, due or not.
     pub(crate) fn begin(&mut self) {
         self.due = (self.due - 1.0).max(0.0);
-        self.remaining.tasks = self.remaining.tasks.saturating_sub(1);
+        self.remaining.resyncs = self.remaining.resyncs.saturating_sub(1);
     }
 
-    /// When the next task is due, or at once if the backlog is not known yet.
+    /// When the next resync is due, or at once if the backlog is not known yet.
     pub(crate) fn due_ms(&self) -> u64 {
         if self.remaining.regions == 0 {
             return self.ticked;
         }
-        let share = (1.0 - self.due).max(0.0) / (self.remaining.tasks as f64 - self.due).max(1.0);
+        let share = (1.0 - self.due).max(0.0) / (self.remaining.resyncs as f64 - self.due).max(1.0);
         self.ticked + (share * self.aim.saturating_sub(self.age) as f64).ceil() as u64
     }
 
@@ -123,7 +123,7 @@ mod tests {
                 now,
                 Remaining {
                     regions,
-                    tasks: regions,
+                    resyncs: regions,
                     is_blocked: false,
                 },
             );
@@ -146,7 +146,7 @@ mod tests {
                 0,
                 Remaining {
                     regions: 64,
-                    tasks: 64,
+                    resyncs: 64,
                     is_blocked: false,
                 },
             );

@@ -91,8 +91,8 @@ pub(crate) struct Disk {
     pub(crate) out: u32,
     /// Number of direct reads in flight.
     pub(crate) direct: u32,
-    /// The paced tasks and jobs that read from it, and that wrote to it, when `spread` last counted them.
-    pub(crate) tasks: [u16; 2],
+    /// The paced resyncs and jobs that read from it, and that wrote to it, when `spread` last counted them.
+    pub(crate) resyncs: [u16; 2],
     /// The time from which the timeout of outstanding requests runs.
     pub(crate) progress: u64,
     /// The latest send time of any answered request.
@@ -152,7 +152,7 @@ impl Disk {
             seeks: false,
             out: 0,
             direct: 0,
-            tasks: [0; 2],
+            resyncs: [0; 2],
             progress: 0,
             answered: 0,
             changed: 0,

@@ -54,8 +54,8 @@ numbers! {
     PieceId(u32);
     /// The number of a chunk in its volume.
     ChunkNo(pub(crate) u32);
-    /// The place of a task in its table.
-    TaskId(u16);
+    /// The place of a resync in its table.
+    ResyncId(u16);
     /// The place of a visit or a mend in its table.
     JobId(u16);
 }

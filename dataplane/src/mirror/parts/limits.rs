@@ -15,7 +15,7 @@ pub struct Limits {
     pub ops: u32,
     /// Most pieces of unaligned writes that read their edges concurrently.
     pub edges: u16,
-    /// Most concurrent resync tasks, 1 to 64, unless an [`Allowance`](crate::mirror::Allowance) has more.
+    /// Most concurrent resyncs, 1 to 64, unless an [`Allowance`](crate::mirror::Allowance) has more.
     pub sync: u16,
     /// An operation fails after this time without progress; zero: never. See [`Mirror::shorten_timeouts`].
     pub io_timeout_ms: u64,

@@ -7,7 +7,7 @@
 //!   writes.
 //! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with pending work. `tally`: counts for the
 //!   status.
-//! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
+//! * `resync`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
 //!   an extent in a resync. `sweep_queue`: regions to sweep.
 //! * `walk`: the progress of a pass. `deadline`: the least pace of background work.
 
@@ -24,13 +24,13 @@ pub(super) mod limits;
 pub(super) mod piece;
 pub(super) mod plan;
 pub(super) mod requests;
+pub(super) mod resync;
 pub(super) mod schedule;
 pub(super) mod set;
 pub(super) mod slab;
 pub(super) mod sweep_queue;
 pub(super) mod sync_queue;
 pub(super) mod tally;
-pub(super) mod task;
 pub(super) mod timeouts;
 pub(super) mod types;
 pub(super) mod versions;

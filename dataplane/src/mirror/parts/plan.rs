@@ -55,7 +55,7 @@ pub(crate) enum Source {
     Good(u8),
     /// The raw device content, regardless of the replica's record.
     Raw(u8),
-    /// The data is in the memory of the task.
+    /// The data is in the memory of the resync.
     Given,
 }
 

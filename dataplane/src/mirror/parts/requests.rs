@@ -6,7 +6,7 @@
 use crate::columns::HomeState;
 use crate::ids::Generation;
 
-use super::index::{ChunkNo, JobId, PieceId, TaskId};
+use super::index::{ChunkNo, JobId, PieceId, ResyncId};
 use super::slab::Slab;
 use super::types::RequestId;
 
@@ -54,8 +54,8 @@ pub(crate) enum Purpose {
         replica: u8,
         turn: u32,
     },
-    Task {
-        task: TaskId,
+    Resync {
+        resync: ResyncId,
         step: Step,
     },
     /// A request of a visit or a mend.
@@ -120,7 +120,7 @@ pub(crate) enum HomeStep {
     Guard,
 }
 
-/// What a request of a sync task is for.
+/// What a request of a resync is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Digest {
@@ -136,7 +136,7 @@ pub(crate) enum Step {
         first: u8,
         count: u8,
     },
-    /// A read of an extent into this place of the task's memory, to compare its bytes.
+    /// A read of an extent into this place of the resync's memory, to compare its bytes.
     Compare {
         replica: u8,
         place: u8,

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use super::index::ChunkNo;
 use super::set::{ChunkSet, Turns};
-use super::types::{Allowance, Backlog, TASKS_USUAL};
+use super::types::{Allowance, Backlog, RESYNCS_USUAL};
 use crate::ids::{EXTENT, EXTENTS_PER_REGION};
 
-/// Bytes of a region: the most that one task copies in one pass.
+/// Bytes of a region: the most that one resync copies in one pass.
 const REGION: u64 = (EXTENT * EXTENTS_PER_REGION) as u64;
 
 #[derive(Debug)]
@@ -18,31 +18,31 @@ pub(crate) struct SyncQueue {
     pub(crate) chunks: Turns,
     /// Chunks that only have regions to rebuild: first those with one replica in sync, then the others.
     pub(crate) rebuilds: [ChunkSet; 2],
-    /// A waiting task may be able to continue, or a new one to start.
-    pub(crate) tasks_due: bool,
+    /// A waiting resync may be able to continue, or a new one to start.
+    pub(crate) resyncs_due: bool,
     pub(crate) allowance: Allowance,
-    /// Bytes that paced tasks have moved since the driver last asked.
+    /// Bytes that paced resyncs have moved since the driver last asked.
     pub(crate) spent: u64,
-    /// Number of paced tasks that are working.
+    /// Number of paced resyncs that are working.
     pub(crate) paced: u16,
     /// Those that have ended since the driver last asked.
     pub(crate) ended: u32,
-    /// No rebuild can begin before a task ends, or the next tick. Requests need not look for one meanwhile.
+    /// No rebuild can begin before a resync ends, or the next tick. Requests need not look for one meanwhile.
     pub(crate) is_blocked: bool,
     /// See [`Mirror::copy_gently`](crate::mirror::Mirror::copy_gently).
     pub(crate) is_gentle: bool,
 }
 
 impl SyncQueue {
-    /// A queue that lets so many paced tasks work, at any rate.
-    pub(crate) fn new(tasks: u16) -> Self {
+    /// A queue that lets so many paced resyncs work, at any rate.
+    pub(crate) fn new(resyncs: u16) -> Self {
         SyncQueue {
             wanted: VecDeque::new(),
             chunks: Turns::default(),
             rebuilds: Default::default(),
-            tasks_due: false,
+            resyncs_due: false,
             allowance: Allowance {
-                tasks,
+                resyncs,
                 bytes: u64::MAX,
             },
             spent: 0,
@@ -53,19 +53,19 @@ impl SyncQueue {
         }
     }
 
-    /// Whether another paced task may begin. Those that work are expected to move a whole region.
+    /// Whether another paced resync may begin. Those that work are expected to move a whole region.
     #[inline]
     pub(crate) fn is_allowed(&self) -> bool {
-        self.paced < self.allowance.tasks
+        self.paced < self.allowance.resyncs
             && self.spent + u64::from(self.paced) * REGION < self.allowance.bytes
     }
 
-    /// The same for work that is no rebuild. It has no windows for its disks (`spread`), so it gets fewer tasks.
+    /// The same for work that is no rebuild. It has no windows for its disks (`spread`), so it gets fewer resyncs.
     pub(crate) fn is_upkeep_allowed(&self) -> bool {
-        self.is_allowed() && self.paced < TASKS_USUAL
+        self.is_allowed() && self.paced < RESYNCS_USUAL
     }
 
-    /// Counts a task or job that has ended.
+    /// Counts a resync or job that has ended.
     pub(crate) fn end(&mut self, was_paced: bool) {
         self.paced -= u16::from(was_paced);
         self.ended = self.ended.saturating_add(was_paced.into());
@@ -81,7 +81,7 @@ impl SyncQueue {
         }
     }
 
-    /// Leaves the chunk to the paced tasks.
+    /// Leaves the chunk to the paced resyncs.
     pub(crate) fn defer(&mut self, chunk_no: ChunkNo, has_one_copy: bool) {
         self.remove(chunk_no);
         self.rebuilds[usize::from(!has_one_copy)].insert(chunk_no);

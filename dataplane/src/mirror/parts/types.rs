@@ -168,14 +168,14 @@ pub struct Damage {
 }
 
 /// Most regions at a time for background work other than rebuilds.
-pub const TASKS_USUAL: u16 = 16;
+pub const RESYNCS_USUAL: u16 = 16;
 
 /// How much background work a mirror may do: rebuilds, sweeps, and the hashing of replicas. Regions that operations wait for, and
 /// repairs, are not limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
     /// Most regions at a time.
-    pub tasks: u16,
+    pub resyncs: u16,
     /// No further region begins once so many bytes were moved.
     pub bytes: u64,
 }

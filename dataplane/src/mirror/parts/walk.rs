@@ -11,11 +11,11 @@ pub(crate) fn split(region: u64) -> (ChunkNo, u8) {
     (ChunkNo((region / per_chunk) as u32), (region % per_chunk) as u8)
 }
 
-/// The regions that no task of a pass has, by their index in the volume.
+/// The regions that no resync of a pass has, by their index in the volume.
 #[derive(Debug)]
 pub(crate) struct Walk {
     untouched: Range<u64>,
-    /// Regions whose task has failed.
+    /// Regions whose resync has failed.
     again: Vec<u64>,
 }
 
@@ -32,12 +32,12 @@ impl Walk {
         self.again.last().copied().or(self.untouched.clone().next())
     }
 
-    /// Gives the next region to a task.
+    /// Gives the next region to a resync.
     pub(crate) fn advance(&mut self) {
         self.again.pop().or_else(|| self.untouched.next());
     }
 
-    /// Takes a region back from a task that has failed.
+    /// Takes a region back from a resync that has failed.
     pub(crate) fn repeat(&mut self, region: u64) {
         self.again.push(region);
     }

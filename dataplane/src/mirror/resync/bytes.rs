@@ -9,32 +9,34 @@
 //! difference. One that has not crashed is preferred. A difference takes a new version, so that direct reads notice it.
 //! So does a doubtful extent of which some replica is no member: that one then gets all blocks when it returns.
 //!
-//! A thorough task also compares the other extents. A difference there is a divergence (`verify`).
+//! A thorough resync also compares the other extents. A difference there is a divergence (`verify`).
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION};
 use crate::mirror::parts::chunk::{replicas_in, replicas_where};
-use crate::mirror::parts::index::TaskId;
+use crate::mirror::parts::index::ResyncId;
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::{PASSES_MAX, Stage, Task};
+use crate::mirror::parts::resync::{PASSES_MAX, Resync, Stage};
 use crate::mirror::parts::types::{BlockPlace, Correction, Divergence};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{ExtentImage, Request, Span};
 
 /// The record of an extent, which all members have.
-fn record(task: &Task, extent_no: usize) -> ExtentImage {
-    task.digest(task.in_sync.trailing_zeros() as u8, extent_no).image
+fn record(resync: &Resync, extent_no: usize) -> ExtentImage {
+    resync
+        .digest(resync.in_sync.trailing_zeros() as u8, extent_no)
+        .image
 }
 
 /// A block as a member has returned it, if it was read and is good.
-fn block(task: &Task, replica: u8, extent_no: usize, block_no: usize) -> Option<&[u8; BLOCK]> {
-    let place = (task.bytes.reads.iter()).position(|&read| read == (extent_no as u8, replica))?;
-    let bytes = task
+fn block(resync: &Resync, replica: u8, extent_no: usize, block_no: usize) -> Option<&[u8; BLOCK]> {
+    let place = (resync.bytes.reads.iter()).position(|&read| read == (extent_no as u8, replica))?;
+    let bytes = resync
         .memory
         .as_ref()?
         .bytes(place * BLOCKS_PER_EXTENT + block_no, 1);
-    (bytes.try_into().ok()).filter(|_| task.digest(replica, extent_no).bad >> block_no & 1 == 0)
+    (bytes.try_into().ok()).filter(|_| resync.digest(replica, extent_no).bad >> block_no & 1 == 0)
 }
 
 /// Plans to send a block to these members.
@@ -47,149 +49,155 @@ fn send(plan: &mut Plan, block_no: usize, source: Source, members: u8) {
 
 impl Mirror {
     /// Whether the in-sync replicas of an extent may differ under equal records, for a known reason.
-    fn is_doubtful(&self, task: &Task, extent_no: usize) -> bool {
-        let chunk = &self.chunks[task.chunk];
+    fn is_doubtful(&self, resync: &Resync, extent_no: usize) -> bool {
+        let chunk = &self.chunks[resync.chunk];
         let heard = |replica: u8| self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].stable;
         // What one replica has heard holds for all. A disk forgets it when it is closed.
-        let stable = || replicas_in(task.in_sync).map(heard).max().unwrap_or_default();
-        task.in_doubt & task.in_sync != 0
-            || chunk.unsettled >> task.region & 1 != 0
-                && record(task, extent_no).version > stable().max(self.flushes.stable())
+        let stable = || replicas_in(resync.in_sync).map(heard).max().unwrap_or_default();
+        resync.in_doubt & resync.in_sync != 0
+            || chunk.unsettled >> resync.region & 1 != 0
+                && record(resync, extent_no).version > stable().max(self.flushes.stable())
     }
 
     /// The members from which an extent has to be read.
-    fn to_read(&self, task: &Task, extent_no: usize) -> u8 {
-        let members = task.members & !task.bytes.copied[extent_no];
-        let is_in_doubt = || self.is_doubtful(task, extent_no) || task.in_doubt & members != 0;
-        let is_needed = task.bytes.done >> extent_no & 1 == 0
-            && record(task, extent_no).valid != 0
-            && (members.count_ones() > 1 || !task.corrections.is_empty())
-            && (task.is_thorough || is_in_doubt() && !planted::on(Bug::SettleByChecksum));
+    fn to_read(&self, resync: &Resync, extent_no: usize) -> u8 {
+        let members = resync.members & !resync.bytes.copied[extent_no];
+        let is_in_doubt = || self.is_doubtful(resync, extent_no) || resync.in_doubt & members != 0;
+        let is_needed = resync.bytes.done >> extent_no & 1 == 0
+            && record(resync, extent_no).valid != 0
+            && (members.count_ones() > 1 || !resync.corrections.is_empty())
+            && (resync.is_thorough || is_in_doubt() && !planted::on(Bug::SettleByChecksum));
         if is_needed { members } else { 0 }
     }
 
-    /// Continues a task whose members have equal records in the present epoch.
-    pub(super) fn compare_bytes(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[task_id];
-        task.plans.clear();
-        let is_unsettled = self.chunks[task.chunk].unsettled >> task.region & 1 != 0;
-        if task.is_thorough || task.in_doubt != 0 || is_unsettled {
+    /// Continues a resync whose members have equal records in the present epoch.
+    pub(super) fn compare_bytes(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let resync = &mut self.resyncs[resync_id];
+        resync.plans.clear();
+        let is_unsettled = self.chunks[resync.chunk].unsettled >> resync.region & 1 != 0;
+        if resync.is_thorough || resync.in_doubt != 0 || is_unsettled {
             let plans: [Plan; EXTENTS_PER_REGION] = std::array::from_fn(|extent_no| Plan {
-                image: record(task, extent_no),
+                image: record(resync, extent_no),
                 ..Plan::default()
             });
-            task.plans.extend(plans);
-            return self.read_extents(task_id, out);
+            resync.plans.extend(plans);
+            return self.read_extents(resync_id, out);
         }
-        self.finish_epoch(task_id, out);
+        self.finish_epoch(resync_id, out);
     }
 
-    /// Reads as many of the remaining extents as fit into the task's memory. If there are none, ends the comparison.
-    fn read_extents(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+    /// Reads as many of the remaining extents as fit into the resync's memory. If there are none, ends the comparison.
+    fn read_extents(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
         let mut reads = Vec::new();
         for extent_no in 0..EXTENTS_PER_REGION {
-            let members = self.to_read(&self.tasks[task_id], extent_no);
+            let members = self.to_read(&self.resyncs[resync_id], extent_no);
             if reads.len() + members.count_ones() as usize <= EXTENTS_PER_REGION {
                 reads.extend(replicas_in(members).map(|replica| (extent_no as u8, replica)));
             }
         }
         if reads.is_empty() {
-            return self.end_comparison(task_id, out);
+            return self.end_comparison(resync_id, out);
         }
-        if !self.tasks[task_id].take_memory() {
-            return self.postpone(task_id);
+        if !self.resyncs[resync_id].take_memory() {
+            return self.postpone(resync_id);
         }
-        self.tasks[task_id].stage = Stage::Comparing;
+        self.resyncs[resync_id].stage = Stage::Comparing;
         for (place, &(extent_no, replica)) in reads.iter().enumerate() {
-            let task = &self.tasks[task_id];
+            let resync = &self.resyncs[resync_id];
             let request = Request::Read {
                 span: Span {
-                    chunk: self.chunk_ref(task.chunk, replica),
-                    extent: task.extent(extent_no.into()),
+                    chunk: self.chunk_ref(resync.chunk, replica),
+                    extent: resync.extent(extent_no.into()),
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
                 },
                 raw: false,
-                view: task.view(),
-                data: self.page(task_id, place, 0),
+                view: resync.view(),
+                data: self.page(resync_id, place, 0),
             };
             let place = place as u8;
-            self.send_step(task_id, Step::Compare { replica, place }, replica, request, out);
+            self.send_step(resync_id, Step::Compare { replica, place }, replica, request, out);
         }
-        self.tasks[task_id].bytes.reads = reads;
+        self.resyncs[resync_id].bytes.reads = reads;
     }
 
     /// Handles a read. `missing`: the blocks that it has not returned.
-    pub(super) fn read_to_compare(&mut self, task_id: TaskId, place: usize, missing: BlockMask) {
-        let task = &mut self.tasks[task_id];
-        let (extent_no, replica) = task.bytes.reads[place];
-        let digest = task.digest(replica, extent_no.into());
+    pub(super) fn read_to_compare(&mut self, resync_id: ResyncId, place: usize, missing: BlockMask) {
+        let resync = &mut self.resyncs[resync_id];
+        let (extent_no, replica) = resync.bytes.reads[place];
+        let digest = resync.digest(replica, extent_no.into());
         let expected = digest.image.valid & !digest.bad;
-        task.surprised |= missing & expected != 0;
-        self.spend(task_id, u64::from(expected.count_ones()) * BLOCK as u64);
+        resync.surprised |= missing & expected != 0;
+        self.spend(resync_id, u64::from(expected.count_ones()) * BLOCK as u64);
     }
 
     /// Compares the extents that were read.
-    pub(super) fn judge_bytes(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[task_id];
-        if task.surprised {
-            if task.passes >= PASSES_MAX {
-                return self.postpone(task_id);
+    pub(super) fn judge_bytes(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let resync = &mut self.resyncs[resync_id];
+        if resync.surprised {
+            if resync.passes >= PASSES_MAX {
+                return self.postpone(resync_id);
             }
             // The new digests replace the plans. So the extents that have one are compared again.
-            for (extent_no, plan) in task.plans.iter().enumerate() {
-                task.bytes.done &= !(u16::from(plan.install.iter().any(Option::is_some)) << extent_no);
+            for (extent_no, plan) in resync.plans.iter().enumerate() {
+                resync.bytes.done &= !(u16::from(plan.install.iter().any(Option::is_some)) << extent_no);
             }
-            task.bytes.corrected.clear();
-            task.verify = true;
-            return self.begin_digests(task_id, out);
+            resync.bytes.corrected.clear();
+            resync.verify = true;
+            return self.begin_digests(resync_id, out);
         }
-        let extents = task
+        let extents = resync
             .bytes
             .reads
             .iter()
             .fold(0u16, |all, (extent_no, _)| all | 1 << extent_no);
-        task.bytes.done |= extents;
+        resync.bytes.done |= extents;
         for extent_no in (0..EXTENTS_PER_REGION).filter(|extent_no| extents >> extent_no & 1 != 0) {
-            let valid = self.tasks[task_id].plans[extent_no].image.valid;
+            let valid = self.resyncs[resync_id].plans[extent_no].image.valid;
             for block_no in (0..BLOCKS_PER_EXTENT).filter(|block_no| valid >> block_no & 1 != 0) {
-                self.judge_block(task_id, extent_no, block_no);
+                self.judge_block(resync_id, extent_no, block_no);
             }
         }
-        self.read_extents(task_id, out);
+        self.read_extents(resync_id, out);
     }
 
-    fn judge_block(&mut self, task_id: TaskId, extent_no: usize, block_no: usize) {
-        let task = &self.tasks[task_id];
-        let chunk = &self.chunks[task.chunk];
-        let bytes = |replica: u8| block(task, replica, extent_no, block_no);
-        let read = replicas_where(task.members, |replica| bytes(replica).is_some());
-        let rank =
-            |&replica: &u8| [!task.in_sync, task.suspect, task.in_doubt].map(|mask| mask >> replica & 1);
-        let current = task.in_sync | chunk.equal(task.region);
+    fn judge_block(&mut self, resync_id: ResyncId, extent_no: usize, block_no: usize) {
+        let resync = &self.resyncs[resync_id];
+        let chunk = &self.chunks[resync.chunk];
+        let bytes = |replica: u8| block(resync, replica, extent_no, block_no);
+        let read = replicas_where(resync.members, |replica| bytes(replica).is_some());
+        let rank = |&replica: &u8| {
+            [!resync.in_sync, resync.suspect, resync.in_doubt].map(|mask| mask >> replica & 1)
+        };
+        let current = resync.in_sync | chunk.equal(resync.region);
         let Some(best) = replicas_in(read & current).min_by_key(rank) else {
             return;
         };
         let place = BlockPlace {
-            chunk: task.chunk.0,
-            block: u32::from(task.extent(extent_no)) * BLOCKS_PER_EXTENT as u32 + block_no as u32,
-            epoch: task.epoch,
+            chunk: resync.chunk.0,
+            block: u32::from(resync.extent(extent_no)) * BLOCKS_PER_EXTENT as u32 + block_no as u32,
+            epoch: resync.epoch,
         };
-        let excused = match self.is_doubtful(task, extent_no) {
-            true => task.members,
-            false => task.in_doubt & !(1 << best),
+        let excused = match self.is_doubtful(resync, extent_no) {
+            true => resync.members,
+            false => resync.in_doubt & !(1 << best),
         };
-        let (kind, crc) = task.plans[extent_no].image.sum(block_no);
+        let (kind, crc) = resync.plans[extent_no].image.sum(block_no);
         let applies = |Correction { divergence, kept }: &Correction| {
             let is_known = |replica| (divergence.copies.iter()).any(|(_, copy)| bytes(replica) == Some(copy));
             divergence.place == place
                 && kind.of(&divergence.copies[*kept].1[..]) == crc
                 && replicas_in(read & !excused | 1 << best).all(is_known)
         };
-        if let Some(n) = task.corrections.iter().rposition(applies) {
-            let task = &mut self.tasks[task_id];
-            task.bytes.corrected.push((extent_no, block_no, n));
-            return send(&mut task.plans[extent_no], block_no, Source::Given, task.members);
+        if let Some(n) = resync.corrections.iter().rposition(applies) {
+            let resync = &mut self.resyncs[resync_id];
+            resync.bytes.corrected.push((extent_no, block_no, n));
+            return send(
+                &mut resync.plans[extent_no],
+                block_no,
+                Source::Given,
+                resync.members,
+            );
         }
         let differing = replicas_where(read & !(1 << best), |replica| bytes(replica) != bytes(best));
         if differing == 0 {
@@ -203,60 +211,60 @@ impl Mirror {
             place,
             copies: replicas_in(read & !excused).filter_map(copy).collect(),
         });
-        // What the task has copied may have come from the wrong side.
-        let copied = match differing & excused & task.in_sync {
+        // What the resync has copied may have come from the wrong side.
+        let copied = match differing & excused & resync.in_sync {
             0 => 0,
-            _ => task.bytes.copied[extent_no],
+            _ => resync.bytes.copied[extent_no],
         };
         let targets = differing & excused | copied;
         send(
-            &mut self.tasks[task_id].plans[extent_no],
+            &mut self.resyncs[resync_id].plans[extent_no],
             block_no,
             Source::Good(best),
             targets,
         );
         if let Some(divergence) = divergence {
-            self.tasks[task_id].bytes.diverged |= 1 << extent_no;
-            self.diverged(task_id, divergence);
+            self.resyncs[resync_id].bytes.diverged |= 1 << extent_no;
+            self.diverged(resync_id, divergence);
         }
     }
 
     /// Sends the blocks that have differed, and the new versions.
-    fn end_comparison(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let copies = self.chunks[self.tasks[task_id].chunk].copies;
-        let is_absent = self.tasks[task_id].members.count_ones() < copies.into();
+    fn end_comparison(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let copies = self.chunks[self.resyncs[resync_id].chunk].copies;
+        let is_absent = self.resyncs[resync_id].members.count_ones() < copies.into();
         for extent_no in 0..EXTENTS_PER_REGION {
-            let task = &self.tasks[task_id];
-            let Plan { image, install, .. } = task.plans[extent_no];
-            let differs = replicas_in(task.in_sync).any(|replica| install[usize::from(replica)].is_some());
+            let resync = &self.resyncs[resync_id];
+            let Plan { image, install, .. } = resync.plans[extent_no];
+            let differs = replicas_in(resync.in_sync).any(|replica| install[usize::from(replica)].is_some());
             let is_unproven = is_absent
                 && image.valid != 0
-                && image.version <= task.version_before
-                && self.is_doubtful(task, extent_no)
+                && image.version <= resync.version_before
+                && self.is_doubtful(resync, extent_no)
                 && !planted::on(Bug::AbsentKeepsVersion);
             if differs || is_unproven {
-                let task = &mut self.tasks[task_id];
-                task.plans[extent_no].changed = true;
-                for replica in replicas_in(task.members) {
-                    task.plans[extent_no].install[usize::from(replica)].get_or_insert(0);
+                let resync = &mut self.resyncs[resync_id];
+                resync.plans[extent_no].changed = true;
+                for replica in replicas_in(resync.members) {
+                    resync.plans[extent_no].install[usize::from(replica)].get_or_insert(0);
                 }
             }
         }
-        let task = &mut self.tasks[task_id];
-        if (task.plans.iter()).all(|plan| plan.install.iter().all(Option::is_none)) {
-            return self.finish_epoch(task_id, out);
+        let resync = &mut self.resyncs[resync_id];
+        if (resync.plans.iter()).all(|plan| plan.install.iter().all(Option::is_none)) {
+            return self.finish_epoch(resync_id, out);
         }
-        if task.passes >= PASSES_MAX {
-            return self.postpone(task_id);
+        if resync.passes >= PASSES_MAX {
+            return self.postpone(resync_id);
         }
-        for (extent_no, block_no, n) in std::mem::take(&mut task.bytes.corrected) {
-            let Correction { divergence, kept } = &task.corrections[n];
-            let memory = task.memory.as_mut().expect("a task that has read has memory");
+        for (extent_no, block_no, n) in std::mem::take(&mut resync.bytes.corrected) {
+            let Correction { divergence, kept } = &resync.corrections[n];
+            let memory = resync.memory.as_mut().expect("a resync that has read has memory");
             (memory.bytes_mut(extent_no * BLOCKS_PER_EXTENT + block_no, 1))
                 .copy_from_slice(&divergence.copies[*kept].1[..]);
-            task.corrected.insert(n);
+            resync.corrected.insert(n);
         }
-        task.repairing = [None; VIEWS_MAX];
-        self.carry_out_plans(task_id, out);
+        resync.repairing = [None; VIEWS_MAX];
+        self.carry_out_plans(resync_id, out);
     }
 }

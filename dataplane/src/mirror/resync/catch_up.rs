@@ -1,13 +1,13 @@
-//! Keeps the deadlines of background work (`deadline`). Regions that are due need no allowance, only the tasks that the driver grants
+//! Keeps the deadlines of background work (`deadline`). Regions that are due need no allowance, only the resyncs that the driver grants
 //! for them. The chores take turns at these, so one that is behind does not stop the others.
 
 use crate::ids::VolumeId;
 use crate::mirror::parts::deadline::{Deadline, Remaining};
 use crate::mirror::parts::index::ChunkNo;
-use crate::mirror::parts::task::Work;
+use crate::mirror::parts::resync::Work;
 use crate::mirror::{Backlog, Chore, Effect, Limits, Mirror, Phase};
 
-/// Needed merges keep one task of a grant for so long, since a merge that a replica without room has failed must follow at once.
+/// Needed merges keep one resync of a grant for so long, since a merge that a replica without room has failed must follow at once.
 /// After that the volume waits for its turn, like all others.
 const KEPT_MS: u64 = 1_000;
 
@@ -15,8 +15,8 @@ const KEPT_MS: u64 = 1_000;
 #[derive(Debug)]
 pub(in crate::mirror) struct Chores {
     pub(in crate::mirror) deadlines: [Deadline; Chore::ALL.len()],
-    /// Due regions begin while there are fewer background tasks than this.
-    pub(in crate::mirror) due_tasks: u16,
+    /// Due regions begin while there are fewer background resyncs than this.
+    pub(in crate::mirror) due_resyncs: u16,
     granted_at: u64,
     /// The index of the chore that had the last turn at the grant.
     turn: usize,
@@ -29,7 +29,7 @@ impl Chores {
                 Chore::Scrub => Deadline::new(chore, limits.scrub_ms).staggered(volume.0),
                 _ => Deadline::new(chore, limits.deadline_ms),
             }),
-            due_tasks: 0,
+            due_resyncs: 0,
             granted_at: 0,
             turn: 0,
         }
@@ -47,14 +47,14 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn tick_deadlines(&mut self) {
-        let keeps_task = self.needs_merges() && self.now < self.chores.granted_at + KEPT_MS;
-        self.chores.due_tasks = self.chores.due_tasks.min(keeps_task.into());
+        let keeps_resync = self.needs_merges() && self.now < self.chores.granted_at + KEPT_MS;
+        self.chores.due_resyncs = self.chores.due_resyncs.min(keeps_resync.into());
         if self.phase != Phase::Serving {
             return;
         }
         let is_rebuilding = self.is_rebuilding();
         for chore in Chore::ALL {
-            let ((regions, tasks), is_blocked) = match chore {
+            let ((regions, resyncs), is_blocked) = match chore {
                 Chore::Rebuild => ((self.tally.unequal, self.tally.unequal), !is_rebuilding),
                 Chore::Merge => (self.sweeps.remaining(), is_rebuilding && !self.needs_merges()),
                 Chore::Code => ((0, 0), is_rebuilding || self.tally.degraded > 0),
@@ -68,7 +68,7 @@ impl Mirror {
             let least = u64::from(chore == Chore::Rebuild && is_rebuilding);
             let remaining = Remaining {
                 regions: least.max(regions + coded.regions),
-                tasks: least.max(tasks + coded.tasks),
+                resyncs: least.max(resyncs + coded.resyncs),
                 is_blocked: is_blocked || coded.is_blocked || self.tally.unavailable > 0,
             };
             self.chores.deadlines[chore as usize].tick(self.now, remaining);
@@ -94,23 +94,25 @@ impl Mirror {
     }
 
     /// The regions and rows in which background work is moving or verifying data.
-    pub fn background_tasks(&self) -> u16 {
+    pub fn background_resyncs(&self) -> u16 {
         let verifying = self
-            .tasks
+            .resyncs
             .iter()
-            .filter(|task| task.works() && task.verify && !task.work.is_paced());
+            .filter(|resync| resync.works() && resync.verify && !resync.work.is_paced());
         self.sync_queue.paced + (verifying.count() + self.rows_in_repair()) as u16
     }
 
-    /// Grants so many further tasks for due regions, until the next tick.
-    pub fn catch_up(&mut self, tasks: u16, out: &mut Vec<Effect>) {
-        (self.chores.due_tasks, self.chores.granted_at) = (self.background_tasks() + tasks, self.now);
-        self.sync_queue.tasks_due = true;
+    /// Grants so many further resyncs for due regions, until the next tick.
+    pub fn catch_up(&mut self, resyncs: u16, out: &mut Vec<Effect>) {
+        (self.chores.due_resyncs, self.chores.granted_at) = (self.background_resyncs() + resyncs, self.now);
+        self.sync_queue.resyncs_due = true;
         self.pump(out);
     }
 
     pub(in crate::mirror) fn may_catch_up(&self, chore: Chore) -> bool {
-        self.chores.due_tasks > 0 && self.is_due(chore) && self.background_tasks() < self.chores.due_tasks
+        self.chores.due_resyncs > 0
+            && self.is_due(chore)
+            && self.background_resyncs() < self.chores.due_resyncs
     }
 
     pub(super) fn pick_due(&mut self) -> Option<(ChunkNo, u8, Work)> {
@@ -130,13 +132,13 @@ impl Mirror {
         None
     }
 
-    /// Counts a new task towards its deadline.
+    /// Counts a new resync towards its deadline.
     pub(super) fn count_begun(&mut self, work: Work) {
         let chore = match work {
             Work::Rebuild | Work::Summary => Chore::Rebuild,
             Work::Sweep(_) => Chore::Merge,
             Work::Code(_) => Chore::Code,
-            Work::Resync | Work::Map | Work::Hash | Work::Verify => return,
+            Work::Check | Work::Map | Work::Hash | Work::Verify => return,
         };
         self.chores.deadlines[chore as usize].begin();
     }

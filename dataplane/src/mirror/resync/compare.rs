@@ -4,35 +4,35 @@ mod removed;
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::TaskId;
+use crate::mirror::parts::index::ResyncId;
 use crate::mirror::parts::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::{PASSES_MAX, Stage};
+use crate::mirror::parts::resync::{PASSES_MAX, Stage};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::Request;
 
 impl Mirror {
-    pub(super) fn plan_region(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let chunk_no = self.tasks[task_id].chunk;
-        if self.survey_beneath(task_id, out) {
+    pub(super) fn plan_region(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let chunk_no = self.resyncs[resync_id].chunk;
+        if self.survey_beneath(resync_id, out) {
             return;
         }
-        self.defer_removed(task_id);
-        self.defer_leftovers(task_id);
+        self.defer_removed(resync_id);
+        self.defer_leftovers(resync_id);
         let has_torn_copies = self.may_have_torn_copies(chunk_no);
-        let task = &mut self.tasks[task_id];
-        let (epoch, history) = (task.epoch, &self.config.history);
+        let resync = &mut self.resyncs[resync_id];
+        let (epoch, history) = (resync.epoch, &self.config.history);
         let is_upper = epoch != Version::ZERO;
         let may_undo = !is_upper || planted::on(Bug::GivenUpUndoneEarly);
-        if (task.given_up == 0 || !may_undo)
-            && agree(task.digests.iter().flatten().map(|digest| &**digest), is_upper)
+        if (resync.given_up == 0 || !may_undo)
+            && agree(resync.digests.iter().flatten().map(|digest| &**digest), is_upper)
         {
-            return self.compare_bytes(task_id, out);
+            return self.compare_bytes(resync_id, out);
         }
         let mut views_at = [0u8; VIEWS_MAX];
         let mut n = 0;
-        for replica in replicas_in(task.members) {
+        for replica in replicas_in(resync.members) {
             views_at[n] = replica;
             n += 1;
         }
@@ -45,29 +45,30 @@ impl Mirror {
             is_upper,
             adopt: !is_frozen
                 && !has_torn_copies
-                && task.suspect & task.in_sync == 0
-                && task.in_doubt & task.in_sync == task.in_sync,
-            given_up: task.given_up != 0,
+                && resync.suspect & resync.in_sync == 0
+                && resync.in_doubt & resync.in_sync == resync.in_sync,
+            given_up: resync.given_up != 0,
         };
-        task.plans.clear();
+        resync.plans.clear();
         for extent_no in 0..EXTENTS_PER_REGION {
             let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
                 (i < n).then(|| {
                     let replica = usize::from(views_at[i]);
                     let there = &self.chunks[chunk_no].replicas[replica];
                     View {
-                        digest: &task.digests[replica].as_ref().expect("every member has answered")
-                            [extent_no],
-                        in_sync: task.in_sync >> replica & 1 != 0,
-                        whole: there.active && there.clean >> task.region & 1 != 0,
-                        suspect: task.suspect >> replica & 1 != 0,
-                        in_doubt: task.in_doubt >> replica & 1 != 0,
+                        digest: &resync.digests[replica]
+                            .as_ref()
+                            .expect("every member has answered")[extent_no],
+                        in_sync: resync.in_sync >> replica & 1 != 0,
+                        whole: there.active && there.clean >> resync.region & 1 != 0,
+                        suspect: resync.suspect >> replica & 1 != 0,
+                        in_doubt: resync.in_doubt >> replica & 1 != 0,
                     }
                 })
             });
             let views: [View<'_>; VIEWS_MAX] =
-                std::array::from_fn(|i| views[i].or(views[0]).expect("a task has members"));
-            let mut planned = plan(&views[..n], terms).expect("a task has an in-sync member");
+                std::array::from_fn(|i| views[i].or(views[0]).expect("a resync has members"));
+            let mut planned = plan(&views[..n], terms).expect("a resync has an in-sync member");
             // The plan is indexed by view. Translate its indexes to the numbers of replicas.
             let (mut install, mut repairs) = ([None; VIEWS_MAX], 0);
             for (i, (&replica, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
@@ -82,90 +83,96 @@ impl Mirror {
                     Source::Raw(i) => Source::Raw(views_at[usize::from(i)]),
                 };
             }
-            task.plans.push(planned);
+            resync.plans.push(planned);
         }
-        if self.give_up_rotten(task_id) || self.may_be_readable(task_id, terms.adopt) {
-            return self.give_up(task_id);
+        if self.give_up_rotten(resync_id) || self.may_be_readable(resync_id, terms.adopt) {
+            return self.give_up(resync_id);
         }
-        let task = &mut self.tasks[task_id];
-        let lost = std::array::from_fn(|extent_no| task.plans[extent_no].given_up());
-        let before = std::mem::replace(&mut task.lost, lost);
-        if task.passes < PASSES_MAX && lost.iter().zip(before).any(|(now, before)| now & !before != 0) {
+        let resync = &mut self.resyncs[resync_id];
+        let lost = std::array::from_fn(|extent_no| resync.plans[extent_no].given_up());
+        let before = std::mem::replace(&mut resync.lost, lost);
+        if resync.passes < PASSES_MAX && lost.iter().zip(before).any(|(now, before)| now & !before != 0) {
             // A read error may be transient. A block is lost only if a second read also fails.
-            task.verify = true;
-            return self.begin_digests(task_id, out);
+            resync.verify = true;
+            return self.begin_digests(resync_id, out);
         }
-        if self.replace_on_branches(task_id, out) {
+        if self.replace_on_branches(resync_id, out) {
             return;
         }
-        let task = &self.tasks[task_id];
+        let resync = &self.resyncs[resync_id];
         // Without the mark a store forgets the zeros of epoch zero, and outdated stripes would show.
         let hides_stripes = may_undo
-            && task.given_up & task.in_sync != 0
-            && self.stripes_beneath((chunk_no, task.region)).is_some();
+            && resync.given_up & resync.in_sync != 0
+            && self.stripes_beneath((chunk_no, resync.region)).is_some();
         let unknown = hides_stripes
-            || task.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
-        let untold = task.members & !task.given_up;
+            || resync.plans.iter().any(|plan| plan.unknown != 0) && !planted::on(Bug::UnknownIsHole);
+        let untold = resync.members & !resync.given_up;
         if unknown && untold != 0 {
             // The mark has to exist before anything is copied. Without it, unknown blocks would read as
             // zeros.
-            return self.give_up_region(task_id, untold, false, out);
+            return self.give_up_region(resync_id, untold, false, out);
         }
-        let task = &mut self.tasks[task_id];
-        if task
+        let resync = &mut self.resyncs[resync_id];
+        if resync
             .plans
             .iter()
             .all(|plan| plan.install.iter().all(Option::is_none))
         {
-            if task.given_up != 0 && !unknown && may_undo {
-                task.undo = true;
-                return self.flush_members(task_id, out);
+            if resync.given_up != 0 && !unknown && may_undo {
+                resync.undo = true;
+                return self.flush_members(resync_id, out);
             }
-            let mut extents = task.digests.iter().flatten().flat_map(|digest| digest.iter());
-            task.is_flawed |= extents.any(|extent| extent.bad & extent.image.valid != 0);
-            return self.compare_bytes(task_id, out);
+            let mut extents = resync.digests.iter().flatten().flat_map(|digest| digest.iter());
+            resync.is_flawed |= extents.any(|extent| extent.bad & extent.image.valid != 0);
+            return self.compare_bytes(resync_id, out);
         }
-        if task.passes >= PASSES_MAX {
-            return self.postpone(task_id);
+        if resync.passes >= PASSES_MAX {
+            return self.postpone(resync_id);
         }
-        self.carry_out_plans(task_id, out);
+        self.carry_out_plans(resync_id, out);
     }
 
-    /// Starts the changes that the task has planned.
-    pub(super) fn carry_out_plans(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[task_id];
-        if !task.take_memory() {
-            return self.postpone(task_id);
+    /// Starts the changes that the resync has planned.
+    pub(super) fn carry_out_plans(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let resync = &mut self.resyncs[resync_id];
+        if !resync.take_memory() {
+            return self.postpone(resync_id);
         }
-        task.stage = Stage::Copying;
+        resync.stage = Stage::Copying;
         let differs = |plan: &Plan| {
             let changed =
                 |replica| plan.install[usize::from(replica)].is_some() && plan.repairs >> replica & 1 == 0;
-            replicas_in(task.in_sync).any(changed)
+            replicas_in(resync.in_sync).any(changed)
         };
-        if task.plans.iter().any(differs) {
+        if resync.plans.iter().any(differs) {
             // Block reads of the region and freeze the stable version until the replicas are equal. If this owner dies
             // now, only one replica may have the result, and only its dirty mark reveals that.
-            let (chunk_no, region) = (task.chunk, task.region);
+            let (chunk_no, region) = (resync.chunk, resync.region);
             self.unsettle(chunk_no, region);
         }
-        self.tasks[task_id].next_extent = 0;
-        self.copy_extents(task_id, out);
+        self.resyncs[resync_id].next_extent = 0;
+        self.copy_extents(resync_id, out);
     }
 
     /// Marks the region's unknown blocks as lost on `members`. With `undo`, removes the mark because none is unknown
     /// any more.
-    pub(super) fn give_up_region(&mut self, task_id: TaskId, members: u8, undo: bool, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[task_id];
-        task.stage = Stage::GivingUp;
-        let (chunk_no, region) = (task.chunk, task.region);
+    pub(super) fn give_up_region(
+        &mut self,
+        resync_id: ResyncId,
+        members: u8,
+        undo: bool,
+        out: &mut Vec<Effect>,
+    ) {
+        let resync = &mut self.resyncs[resync_id];
+        resync.stage = Stage::GivingUp;
+        let (chunk_no, region) = (resync.chunk, resync.region);
         for replica in replicas_in(members) {
             let request = Request::GiveUp {
                 chunk: self.chunk_ref(chunk_no, replica),
                 region,
                 undo,
             };
-            self.send_step(task_id, Step::GiveUp { replica }, replica, request, out);
+            self.send_step(resync_id, Step::GiveUp { replica }, replica, request, out);
         }
     }
 }

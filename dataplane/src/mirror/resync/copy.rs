@@ -1,15 +1,15 @@
-//! Copies an extent as planned (`plan`): the data is read into the memory of the task, checked against the
+//! Copies an extent as planned (`plan`): the data is read into the memory of the resync, checked against the
 //! digests, and installed.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::index::TaskId;
+use crate::mirror::parts::index::ResyncId;
 use crate::mirror::parts::plan::Source;
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::Work;
+use crate::mirror::parts::resync::Work;
 use crate::mirror::{Chore, Effect, Mirror};
 use crate::replica::{Request, Span, View, is_scattered};
 
-/// A task that copies gently sends all that is left after this time, since it locks its region and its disks are slow.
+/// A resync that copies gently sends all that is left after this time, since it locks its region and its disks are slow.
 const GENTLE_MS: u64 = 100;
 
 impl Mirror {
@@ -25,35 +25,35 @@ impl Mirror {
     }
 
     /// Begins to copy the next planned extent, or all of them.
-    pub(super) fn copy_extents(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let task = &self.tasks[task_id];
+    pub(super) fn copy_extents(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let resync = &self.resyncs[resync_id];
         let is_gentle = self.is_gentle()
-            && task.work == Work::Rebuild
-            && self.now < task.began + GENTLE_MS
-            && !self.conflicts.is_region_wanted(task.chunk, task.region);
-        while self.tasks[task_id].next_extent < EXTENTS_PER_REGION
-            && !(is_gentle && self.tasks[task_id].waiting())
+            && resync.work == Work::Rebuild
+            && self.now < resync.began + GENTLE_MS
+            && !self.conflicts.is_region_wanted(resync.chunk, resync.region);
+        while self.resyncs[resync_id].next_extent < EXTENTS_PER_REGION
+            && !(is_gentle && self.resyncs[resync_id].waiting())
         {
-            self.tasks[task_id].next_extent += 1;
-            self.copy_extent(task_id, self.tasks[task_id].next_extent - 1, out);
+            self.resyncs[resync_id].next_extent += 1;
+            self.copy_extent(resync_id, self.resyncs[resync_id].next_extent - 1, out);
         }
     }
 
-    fn copy_extent(&mut self, task_id: TaskId, extent_no: usize, out: &mut Vec<Effect>) {
-        let plan = self.tasks[task_id].plans[extent_no];
+    fn copy_extent(&mut self, resync_id: ResyncId, extent_no: usize, out: &mut Vec<Effect>) {
+        let plan = self.resyncs[resync_id].plans[extent_no];
         if plan.install.iter().all(Option::is_none) {
             return;
         }
         if plan.changed {
             let version = self.next_version(out);
-            self.tasks[task_id].plans[extent_no].image.version = version;
+            self.resyncs[resync_id].plans[extent_no].image.version = version;
         }
         let wanted = plan
             .install
             .iter()
             .flatten()
             .fold(0, |all: BlockMask, blocks| all | blocks);
-        self.tasks[task_id].reads_left[extent_no] = 0;
+        self.resyncs[resync_id].reads_left[extent_no] = 0;
         let mut sources = plan.source.iter().filter(|&&source| source != Source::None);
         if let Some(&source @ Source::Good(replica)) = sources.next()
             && sources.all(|&other| other == source)
@@ -61,10 +61,10 @@ impl Mirror {
             && wanted == plan.image.valid
         {
             return self.read_run(
-                task_id,
+                resync_id,
                 extent_no,
                 (0, BLOCKS_PER_EXTENT as u8),
-                (replica, self.tasks[task_id].view()),
+                (replica, self.resyncs[resync_id].view()),
                 false,
                 out,
             );
@@ -86,79 +86,82 @@ impl Mirror {
                 Source::None | Source::Given => unreachable!("blocks to read have a replica as their source"),
             };
             self.read_run(
-                task_id,
+                resync_id,
                 extent_no,
                 (block_no as u8, (end - block_no) as u8),
-                (replica, self.tasks[task_id].view()),
+                (replica, self.resyncs[resync_id].view()),
                 raw,
                 out,
             );
             block_no = end;
         }
-        if self.tasks[task_id].reads_left[extent_no] == 0 {
-            self.install(task_id, extent_no, out);
+        if self.resyncs[resync_id].reads_left[extent_no] == 0 {
+            self.install(resync_id, extent_no, out);
         }
     }
 
-    /// Reads a run of blocks into the task's memory.
+    /// Reads a run of blocks into the resync's memory.
     pub(in crate::mirror) fn read_run(
         &mut self,
-        task_id: TaskId,
+        resync_id: ResyncId,
         extent_no: usize,
         (first, count): (u8, u8),
         (replica, view): (u8, View),
         raw: bool,
         out: &mut Vec<Effect>,
     ) {
-        let task = &self.tasks[task_id];
+        let resync = &self.resyncs[resync_id];
         let request = Request::Read {
             span: Span {
-                chunk: self.chunk_ref(task.chunk, replica),
-                extent: task.extent(extent_no),
+                chunk: self.chunk_ref(resync.chunk, replica),
+                extent: resync.extent(extent_no),
                 first,
                 count,
             },
             raw,
             view,
-            data: self.page(task_id, extent_no, first.into()),
+            data: self.page(resync_id, extent_no, first.into()),
         };
-        self.tasks[task_id].reads_left[extent_no] += 1;
+        self.resyncs[resync_id].reads_left[extent_no] += 1;
         let step = Step::Read {
             replica,
             extent: extent_no as u8,
             first,
             count,
         };
-        self.send_step(task_id, step, replica, request, out);
+        self.send_step(resync_id, step, replica, request, out);
     }
 
     pub(in crate::mirror) fn page(
         &self,
-        task_id: TaskId,
+        resync_id: ResyncId,
         extent_no: usize,
         block_no: usize,
     ) -> crate::memory::Payload {
-        let memory = self.tasks[task_id].memory.as_ref().expect("a task has memory");
+        let memory = self.resyncs[resync_id]
+            .memory
+            .as_ref()
+            .expect("a resync has memory");
         memory.payload(extent_no * BLOCKS_PER_EXTENT + block_no)
     }
 
-    /// Handles the read of a run of blocks. If the data does not match the digest, the task requests new digests.
+    /// Handles the read of a run of blocks. If the data does not match the digest, the resync requests new digests.
     pub(in crate::mirror) fn copied(
         &mut self,
-        task_id: TaskId,
+        resync_id: ResyncId,
         extent_no: usize,
         (first, count): (u8, u8),
         (holes, bad, crcs): (BlockMask, BlockMask, crate::replica::Crcs),
         replica: u8,
         out: &mut Vec<Effect>,
     ) {
-        let task = &mut self.tasks[task_id];
-        task.reads_left[extent_no] -= 1;
-        let plan = &task.plans[extent_no];
+        let resync = &mut self.resyncs[resync_id];
+        resync.reads_left[extent_no] -= 1;
+        let plan = &resync.plans[extent_no];
         for (block_no, crc) in crcs.iter().enumerate().skip(first.into()).take(count.into()) {
             if plan.source[block_no] == Source::None {
                 // A hole that was read with the rest. With zeros there, a store can write the extent at once.
-                let memory = task.memory.as_mut().expect("a task that has read has memory");
+                let memory = resync.memory.as_mut().expect("a resync that has read has memory");
                 memory
                     .bytes_mut(extent_no * BLOCKS_PER_EXTENT + block_no, 1)
                     .fill(0);
@@ -168,21 +171,25 @@ impl Mirror {
             let wrong = holes >> block_no & 1 != 0
                 || bad >> block_no & 1 != 0 && !raw
                 || *crc != plan.image.crcs[block_no];
-            task.surprised |= wrong;
+            resync.surprised |= wrong;
         }
-        if task.reads_left[extent_no] == 0 && !task.surprised {
-            self.install(task_id, extent_no, out);
+        if resync.reads_left[extent_no] == 0 && !resync.surprised {
+            self.install(resync_id, extent_no, out);
         }
     }
 
-    fn install(&mut self, task_id: TaskId, extent_no: usize, out: &mut Vec<Effect>) {
-        let plan = self.tasks[task_id].plans[extent_no];
-        let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
+    fn install(&mut self, resync_id: ResyncId, extent_no: usize, out: &mut Vec<Effect>) {
+        let plan = self.resyncs[resync_id].plans[extent_no];
+        let (chunk_no, region) = (self.resyncs[resync_id].chunk, self.resyncs[resync_id].region);
         let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16;
         self.counts.adopted += u64::from(plan.adopted.count_ones());
         self.counts.lost += u64::from(plan.lost.count_ones());
         if plan.lost != 0 {
-            self.report_record((task_id, extent_no), (self.tasks[task_id].epoch, plan.lost), out);
+            self.report_record(
+                (resync_id, extent_no),
+                (self.resyncs[resync_id].epoch, plan.lost),
+                out,
+            );
         }
         if plan.adopted | plan.lost != 0 {
             let block = (plan.adopted | plan.lost).trailing_zeros();
@@ -193,32 +200,32 @@ impl Mirror {
             let Some(write) = *write else { continue };
             let replica = replica as u8;
             let (in_sync, repairs) = (
-                self.tasks[task_id].in_sync >> replica & 1 != 0,
+                self.resyncs[resync_id].in_sync >> replica & 1 != 0,
                 plan.repairs >> replica & 1 != 0,
             );
             if write == plan.image.valid && !in_sync {
-                self.tasks[task_id].bytes.copied[extent_no] |= 1 << replica;
+                self.resyncs[resync_id].bytes.copied[extent_no] |= 1 << replica;
             }
-            self.tasks[task_id].installed |= in_sync && !repairs;
-            self.tasks[task_id].last_repair |= in_sync && repairs;
+            self.resyncs[resync_id].installed |= in_sync && !repairs;
+            self.resyncs[resync_id].last_repair |= in_sync && repairs;
             let bytes = u64::from(write.count_ones()) * BLOCK as u64;
             self.counts.bytes_synced += bytes;
-            self.spend(task_id, bytes);
+            self.spend(resync_id, bytes);
             self.counts.repaired += u64::from(in_sync) * u64::from(write.count_ones());
-            let task = &self.tasks[task_id];
-            let is_upper = task.epoch != Version::ZERO;
-            let digest = task.digests[usize::from(replica)].as_ref().filter(|_| is_upper);
+            let resync = &self.resyncs[resync_id];
+            let is_upper = resync.epoch != Version::ZERO;
+            let digest = resync.digests[usize::from(replica)].as_ref().filter(|_| is_upper);
             let request = Request::Install {
                 chunk: self.chunk_ref(chunk_no, replica),
                 extent,
-                epoch: task.epoch,
+                epoch: resync.epoch,
                 ordered: is_upper && (in_sync || self.chunks[chunk_no].equal(region) >> replica & 1 != 0),
                 bad: digest.map_or(0, |digest| digest[extent_no].bad),
                 image: plan.image,
                 write,
-                data: self.page(task_id, extent_no, 0),
+                data: self.page(resync_id, extent_no, 0),
             };
-            self.send_step(task_id, Step::Install { replica }, replica, request, out);
+            self.send_step(resync_id, Step::Install { replica }, replica, request, out);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The hash pass: reads every block of every replica, and compares their BLAKE3 hashes. Drills use it as proof that the
 //! replicas are equal. Unlike the scrub, it does not rely on the stores' checksums.
 //!
-//! A task locks one region, so guests can go on. It gets the digests, then reads the extents with data from one replica
+//! A resync locks one region, so guests can go on. It gets the digests, then reads the extents with data from one replica
 //! after the other. It changes nothing: a difference is counted, and left to a resync that compares bytes.
 //!
 //! A region waits until all replicas of its chunk are in sync and it needs no resync. So the pass proves that each region
@@ -9,9 +9,9 @@
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::{ChunkNo, TaskId};
+use crate::mirror::parts::index::{ChunkNo, ResyncId};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::{Stage, Work};
+use crate::mirror::parts::resync::{Stage, Work};
 use crate::mirror::parts::walk::Walk;
 use crate::mirror::{Effect, HashPass, Mirror};
 use crate::replica::{ExtentDigest, Request, Span};
@@ -48,11 +48,11 @@ impl Mirror {
         if self.passes.hashing.as_ref().map(|hashing| hashing.pass.number) == number {
             return;
         }
-        for task in self.tasks.iter_mut() {
-            if task.work == Work::Hash {
-                task.fail_on(|_| true);
+        for resync in self.resyncs.iter_mut() {
+            if resync.work == Work::Hash {
+                resync.fail_on(|_| true);
                 // It stays paced, but its region is not queued for the new pass.
-                task.work = Work::Rebuild;
+                resync.work = Work::Rebuild;
             }
         }
         self.prove_stripes(number.is_some());
@@ -77,34 +77,34 @@ impl Mirror {
         Some((chunk_no, region, Work::Hash))
     }
 
-    /// Queues the region of a task that has failed, if that was to hash it.
-    pub(super) fn hash_again(&mut self, task_id: TaskId) {
-        let task = &self.tasks[task_id];
-        if let (Work::Hash, Some(hashing)) = (task.work, &mut self.passes.hashing) {
-            hashing.walk.repeat(task.region_in_volume());
+    /// Queues the region of a resync that has failed, if that was to hash it.
+    pub(super) fn hash_again(&mut self, resync_id: ResyncId) {
+        let resync = &self.resyncs[resync_id];
+        if let (Work::Hash, Some(hashing)) = (resync.work, &mut self.passes.hashing) {
+            hashing.walk.repeat(resync.region_in_volume());
         }
     }
 
-    /// Continues a task that has all digests.
-    pub(super) fn begin_hashing(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let task = &mut self.tasks[task_id];
-        (task.stage, task.unhashed) = (Stage::Hashing, task.members);
-        self.hash_next_member(task_id, out);
+    /// Continues a resync that has all digests.
+    pub(super) fn begin_hashing(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let resync = &mut self.resyncs[resync_id];
+        (resync.stage, resync.unhashed) = (Stage::Hashing, resync.members);
+        self.hash_next_member(resync_id, out);
     }
 
-    /// Reads the region from the next member that has data in it, or ends the task.
-    pub(super) fn hash_next_member(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
-        let (chunk_no, region) = (self.tasks[task_id].chunk, self.tasks[task_id].region);
-        for replica in replicas_in(self.tasks[task_id].unhashed) {
-            self.tasks[task_id].unhashed &= !(1 << replica);
+    /// Reads the region from the next member that has data in it, or ends the resync.
+    pub(super) fn hash_next_member(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
+        let (chunk_no, region) = (self.resyncs[resync_id].chunk, self.resyncs[resync_id].region);
+        for replica in replicas_in(self.resyncs[resync_id].unhashed) {
+            self.resyncs[resync_id].unhashed &= !(1 << replica);
             for extent_no in 0..EXTENTS_PER_REGION {
-                let task = &mut self.tasks[task_id];
-                let digest = task.digests[usize::from(replica)].as_ref();
+                let resync = &mut self.resyncs[resync_id];
+                let digest = resync.digests[usize::from(replica)].as_ref();
                 if digest.is_none_or(|digest| digest[extent_no].image.valid == 0) {
                     continue;
                 }
-                if !task.take_memory() {
-                    return self.postpone(task_id);
+                if !resync.take_memory() {
+                    return self.postpone(resync_id);
                 }
                 let span = Span {
                     chunk: self.chunk_ref(chunk_no, replica),
@@ -112,41 +112,41 @@ impl Mirror {
                     first: 0,
                     count: BLOCKS_PER_EXTENT as u8,
                 };
-                let (data, extent) = (self.page(task_id, extent_no, 0), extent_no as u8);
+                let (data, extent) = (self.page(resync_id, extent_no, 0), extent_no as u8);
                 let request = Request::Read {
                     span,
                     raw: false,
-                    view: self.tasks[task_id].view(),
+                    view: self.resyncs[resync_id].view(),
                     data,
                 };
-                self.send_step(task_id, Step::Hash { replica, extent }, replica, request, out);
+                self.send_step(resync_id, Step::Hash { replica, extent }, replica, request, out);
             }
-            if self.tasks[task_id].waiting() {
+            if self.resyncs[resync_id].waiting() {
                 return;
             }
         }
-        let task = &mut self.tasks[task_id];
-        let is_upper = task.epoch != Version::ZERO;
-        task.differs |=
-            task.surprised || !lack_the_same(task.digests.iter().flatten().map(|digest| &**digest), is_upper);
+        let resync = &mut self.resyncs[resync_id];
+        let is_upper = resync.epoch != Version::ZERO;
+        resync.differs |= resync.surprised
+            || !lack_the_same(resync.digests.iter().flatten().map(|digest| &**digest), is_upper);
         if is_upper {
-            self.begin_epoch(task_id, out);
+            self.begin_epoch(resync_id, out);
         } else {
-            self.end_hashing(task_id);
+            self.end_hashing(resync_id);
         }
     }
 
     /// Hashes an extent that was read. `empty`: the blocks without data; `bad`: those of them that should have data.
     pub(super) fn hash_extent(
         &mut self,
-        task_id: TaskId,
+        resync_id: ResyncId,
         replica: u8,
         extent_no: usize,
         empty: BlockMask,
         bad: BlockMask,
     ) {
-        let task = &mut self.tasks[task_id];
-        let memory = task.memory.as_mut().expect("a task that reads has memory");
+        let resync = &mut self.resyncs[resync_id];
+        let memory = resync.memory.as_mut().expect("a resync that reads has memory");
         let bytes = memory.bytes_mut(extent_no * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
         for (b, block) in bytes.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
             if empty >> b & 1 != 0 {
@@ -154,28 +154,28 @@ impl Mirror {
             }
         }
         let mut key = [0; 32];
-        key[..4].copy_from_slice(&task.chunk.0.to_le_bytes());
-        (key[4], key[5]) = (task.region, extent_no as u8);
-        key[8..16].copy_from_slice(&task.epoch.0.to_le_bytes());
+        key[..4].copy_from_slice(&resync.chunk.0.to_le_bytes());
+        (key[4], key[5]) = (resync.region, extent_no as u8);
+        key[8..16].copy_from_slice(&resync.epoch.0.to_le_bytes());
         xor(
-            &mut task.hashes[usize::from(replica)],
+            &mut resync.hashes[usize::from(replica)],
             blake3::keyed_hash(&key, bytes).as_bytes(),
         );
-        task.surprised |= bad != 0;
+        resync.surprised |= bad != 0;
         let bytes = u64::from((!empty).count_ones()) * BLOCK as u64;
-        self.spend(task_id, bytes);
+        self.spend(resync_id, bytes);
         if let Some(hashing) = &mut self.passes.hashing {
             hashing.pass.bytes += bytes;
         }
     }
 
-    fn end_hashing(&mut self, task_id: TaskId) {
-        let task = &mut self.tasks[task_id];
-        let (chunk_no, region) = (task.chunk, task.region);
-        let first = task.hashes[task.members.trailing_zeros() as usize];
-        let differs = task.differs
-            || replicas_in(task.members).any(|replica| task.hashes[usize::from(replica)] != first);
-        task.stage = Stage::Idle;
+    fn end_hashing(&mut self, resync_id: ResyncId) {
+        let resync = &mut self.resyncs[resync_id];
+        let (chunk_no, region) = (resync.chunk, resync.region);
+        let first = resync.hashes[resync.members.trailing_zeros() as usize];
+        let differs = resync.differs
+            || replicas_in(resync.members).any(|replica| resync.hashes[usize::from(replica)] != first);
+        resync.stage = Stage::Idle;
         if let Some(Hashing { pass, .. }) = &mut self.passes.hashing {
             pass.regions_left -= 1;
             xor(&mut pass.hash, &first);
@@ -187,7 +187,7 @@ impl Mirror {
         if differs {
             self.check_bytes((chunk_no, region));
         }
-        self.unlock(task_id);
+        self.unlock(resync_id);
     }
 }
 

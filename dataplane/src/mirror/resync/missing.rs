@@ -9,52 +9,52 @@
 use crate::history::HEAD;
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
 use crate::memory::Payload;
-use crate::mirror::parts::index::TaskId;
-use crate::mirror::parts::task::Stage;
+use crate::mirror::parts::index::ResyncId;
+use crate::mirror::parts::resync::Stage;
 use crate::mirror::{Effect, Mirror};
 use crate::replica::ExtentImage;
 
 impl Mirror {
-    /// Notes which extents have a record of the task's epoch, which is equal on all members.
-    pub(super) fn note_survivors(&mut self, task_id: TaskId) {
-        let task = &mut self.tasks[task_id];
-        for digest in task.digests.iter().flatten() {
-            for (above, extent) in task.above.iter_mut().zip(digest.iter()) {
+    /// Notes which extents have a record of the resync's epoch, which is equal on all members.
+    pub(super) fn note_survivors(&mut self, resync_id: ResyncId) {
+        let resync = &mut self.resyncs[resync_id];
+        for digest in resync.digests.iter().flatten() {
+            for (above, extent) in resync.above.iter_mut().zip(digest.iter()) {
                 if extent.image.version != Version::ZERO {
-                    *above = Some(task.epoch);
+                    *above = Some(resync.epoch);
                 }
             }
         }
     }
 
     /// Starts the replacements on other branches that the plans need first. Returns whether there are any.
-    pub(super) fn replace_on_branches(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn replace_on_branches(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) -> bool {
         for extent_no in 0..EXTENTS_PER_REGION {
-            let task = &self.tasks[task_id];
-            if !task.plans[extent_no].is_missing {
+            let resync = &self.resyncs[resync_id];
+            if !resync.plans[extent_no].is_missing {
                 continue;
             }
             let branches = self.config.history.branches.iter().rev();
             let mut starts = branches
-                .filter(|branch| branch.skips(task.epoch))
+                .filter(|branch| branch.skips(resync.epoch))
                 .map(|branch| branch.first());
-            let Some(epoch) = starts.find(|&start| start < task.above[extent_no].unwrap_or(HEAD)) else {
+            let Some(epoch) = starts.find(|&start| start < resync.above[extent_no].unwrap_or(HEAD)) else {
                 continue;
             };
-            let (chunk_no, region) = (task.chunk, task.region);
+            let (chunk_no, region) = (resync.chunk, resync.region);
             self.unsettle(chunk_no, region);
-            self.tasks[task_id].stage = Stage::Replacing;
+            self.resyncs[resync_id].stage = Stage::Replacing;
             self.counts.lost += u64::from(BlockMask::BITS);
-            let block = u32::from(self.tasks[task_id].extent(extent_no)) * BlockMask::BITS;
+            let block = u32::from(self.resyncs[resync_id].extent(extent_no)) * BlockMask::BITS;
             self.counts.last_damaged = Some((chunk_no.0, block));
-            self.report_record((task_id, extent_no), (epoch, BlockMask::MAX), out);
+            self.report_record((resync_id, extent_no), (epoch, BlockMask::MAX), out);
             let image = ExtentImage {
                 version: self.next_version(out),
                 lost: BlockMask::MAX,
                 ..ExtentImage::default()
             };
-            self.install_on_all(task_id, extent_no, epoch, (image, 0, Payload::NONE), out);
+            self.install_on_all(resync_id, extent_no, epoch, (image, 0, Payload::NONE), out);
         }
-        self.tasks[task_id].stage == Stage::Replacing
+        self.resyncs[resync_id].stage == Stage::Replacing
     }
 }

@@ -9,8 +9,8 @@
 //! 6. Background comparisons (`scrub`).
 
 use crate::ids::REGIONS_PER_CHUNK;
-use crate::mirror::parts::index::{ChunkNo, TaskId};
-use crate::mirror::parts::task::{PAUSE_MS, Work};
+use crate::mirror::parts::index::{ChunkNo, ResyncId};
+use crate::mirror::parts::resync::{PAUSE_MS, Work};
 use crate::mirror::parts::walk::split;
 use crate::mirror::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 
@@ -85,7 +85,7 @@ impl Mirror {
     }
 
     pub(in crate::mirror) fn sync_idle_work(&self) -> bool {
-        self.sync_queue.tasks_due
+        self.sync_queue.resyncs_due
             || !self.sync_queue.wanted.is_empty()
             || !self.sync_queue.chunks.is_empty()
             || self.compares.may_begin()
@@ -125,7 +125,7 @@ impl Mirror {
     /// any rate. Bytes count against it until [`Mirror::take_spent`].
     pub fn allow(&mut self, allowance: Allowance, out: &mut Vec<Effect>) {
         if std::mem::replace(&mut self.sync_queue.allowance, allowance) != Allowance::default() {
-            self.sync_queue.tasks_due = true;
+            self.sync_queue.resyncs_due = true;
         }
         self.pump(out);
     }
@@ -138,14 +138,14 @@ impl Mirror {
         spent
     }
 
-    /// The number of tasks under an allowance that have ended since the last call.
+    /// The number of resyncs under an allowance that have ended since the last call.
     pub fn take_ended(&mut self) -> u32 {
         std::mem::take(&mut self.sync_queue.ended)
     }
 
-    /// Counts bytes that a task moves against the allowance.
-    pub(in crate::mirror) fn spend(&mut self, task_id: TaskId, bytes: u64) {
-        if self.tasks[task_id].work.is_paced() {
+    /// Counts bytes that a resync moves against the allowance.
+    pub(in crate::mirror) fn spend(&mut self, resync_id: ResyncId, bytes: u64) {
+        if self.resyncs[resync_id].work.is_paced() {
             self.sync_queue.spent += bytes;
         }
     }
@@ -177,7 +177,7 @@ impl Mirror {
             };
             let wanted = chunk.unsettled & !chunk.busy() & 1 << region != 0;
             if wanted && self.may_sync(chunk_no) {
-                return Some((chunk_no, region, Work::Resync));
+                return Some((chunk_no, region, Work::Check));
             } else if wanted {
                 // Keep the region queued, because a waiting piece requests it only once.
                 self.sync_queue.wanted.push_back((chunk_no, region));
@@ -203,7 +203,7 @@ impl Mirror {
                 continue;
             };
             self.sync_queue.chunks.go_to(chunk_no.next());
-            return Some((chunk_no, self.take_turn(chunk_no, regions), Work::Resync));
+            return Some((chunk_no, self.take_turn(chunk_no, regions), Work::Check));
         }
         if let Some(picked) = self.pick_to_make_room().or_else(|| self.pick_due()) {
             return Some(picked);
@@ -242,7 +242,7 @@ impl Mirror {
             return Some((
                 chunk_no,
                 self.take_turn(chunk_no, chunk.compare & !chunk.busy()),
-                Work::Resync,
+                Work::Check,
             ));
         }
         None

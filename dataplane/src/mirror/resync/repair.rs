@@ -3,9 +3,9 @@
 use crate::ids::EXTENTS_PER_REGION;
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::{LastRepair, REPAIRED_MS, Replica, ReplicaFault, replicas_in};
-use crate::mirror::parts::index::{ChunkNo, TaskId};
+use crate::mirror::parts::index::{ChunkNo, ResyncId};
 use crate::mirror::parts::plan::{Plan, Source, VIEWS_MAX};
-use crate::mirror::parts::task::{PAUSE_MS, UNREADABLE_MS, Unreadable};
+use crate::mirror::parts::resync::{PAUSE_MS, UNREADABLE_MS, Unreadable};
 use crate::planted::{self, Bug};
 
 /// The interval between two attempts adds at most this much to the time for which a block was unreadable.
@@ -41,14 +41,14 @@ impl Mirror {
     /// Whether the plan would give up a block for the sake of a rebuilding replica, while an old copy that may have it is away. If so,
     /// the region stays unfinished for [`Limits::old_copy_ms`](crate::mirror::Limits::old_copy_ms), and the others go on. The record of a
     /// lost block would overwrite the good one when its disk returns.
-    fn awaits_old_copy(&mut self, task_id: TaskId) -> bool {
-        let task = &mut self.tasks[task_id];
-        let (chunk_no, chunk) = (task.chunk, &mut self.chunks[task.chunk]);
+    fn awaits_old_copy(&mut self, resync_id: ResyncId) -> bool {
+        let resync = &mut self.resyncs[resync_id];
+        let (chunk_no, chunk) = (resync.chunk, &mut self.chunks[resync.chunk]);
         let is_away = |(replica, i): (&Replica, u8)| {
-            replica.past.has_left_old || replica.past.is_old && task.members >> i & 1 == 0
+            replica.past.has_left_old || replica.past.is_old && resync.members >> i & 1 == 0
         };
-        if task.members & !(task.in_sync | chunk.pending) == 0
-            || task.plans.iter().all(|plan| plan.given_up() == 0)
+        if resync.members & !(resync.in_sync | chunk.pending) == 0
+            || resync.plans.iter().all(|plan| plan.given_up() == 0)
             || !chunk.replicas.iter().zip(0..).any(is_away)
             || self.limits.old_copy_ms == 0
             || planted::on(Bug::LostBeforeOldCopy)
@@ -59,18 +59,18 @@ impl Mirror {
             looked: self.now,
             tried: 0,
         };
-        let seen = self.unreadable.entry((chunk_no, task.region)).or_insert(first);
+        let seen = self.unreadable.entry((chunk_no, resync.region)).or_insert(first);
         if seen.tried >= UNREADABLE_MS {
             let rested = (self.now - seen.looked).min(self.limits.old_copy_ms / TRIES);
             (seen.tried, seen.looked) = (seen.tried + rested, seen.looked + rested);
         }
-        task.failed = !seen.is_over(self.now) || seen.tried < self.limits.old_copy_ms;
-        if task.failed {
-            chunk.starved |= 1 << task.region;
-            chunk.shortcut.flawed |= 1 << task.region;
+        resync.failed = !seen.is_over(self.now) || seen.tried < self.limits.old_copy_ms;
+        if resync.failed {
+            chunk.starved |= 1 << resync.region;
+            chunk.shortcut.flawed |= 1 << resync.region;
             self.agenda.put_off.insert(chunk_no);
         }
-        task.failed
+        resync.failed
     }
 
     /// The regions of a chunk that have waited long for a block, and are tried less often: a bad sector holds its disk up.
@@ -86,14 +86,14 @@ impl Mirror {
 
     /// Whether the plan would give up a block that may become readable again. If so, postpones the resync. With `adopt` that
     /// includes a block that it leaves as it is: it may be torn, and can be adopted only before the region is settled.
-    pub(super) fn may_be_readable(&mut self, task_id: TaskId, adopt: bool) -> bool {
-        if self.awaits_old_copy(task_id) {
+    pub(super) fn may_be_readable(&mut self, resync_id: ResyncId, adopt: bool) -> bool {
+        if self.awaits_old_copy(resync_id) {
             return true;
         }
-        let task = &mut self.tasks[task_id];
+        let resync = &mut self.resyncs[resync_id];
         let unreadable = |extent_no: usize| {
-            let digests =
-                replicas_in(task.in_sync).filter_map(|replica| task.digests[usize::from(replica)].as_ref());
+            let digests = replicas_in(resync.in_sync)
+                .filter_map(|replica| resync.digests[usize::from(replica)].as_ref());
             digests.fold(0, |blocks, digest| {
                 // A block that the device did return has rotted, and will not get better.
                 let returned = (0..).zip(digest[extent_no].found).filter(|&(_, crc)| crc != 0);
@@ -113,7 +113,7 @@ impl Mirror {
             })
         };
         if (0..EXTENTS_PER_REGION)
-            .all(|extent_no| given_up(&task.plans[extent_no]) & unreadable(extent_no) == 0)
+            .all(|extent_no| given_up(&resync.plans[extent_no]) & unreadable(extent_no) == 0)
         {
             return false;
         }
@@ -121,11 +121,14 @@ impl Mirror {
             looked: self.now,
             tried: 0,
         };
-        let seen = self.unreadable.entry((task.chunk, task.region)).or_insert(first);
+        let seen = self
+            .unreadable
+            .entry((resync.chunk, resync.region))
+            .or_insert(first);
         let hope = !seen.is_over(self.now);
         if hope {
-            task.failed = true;
-            let (chunk_no, region) = (task.chunk, task.region);
+            resync.failed = true;
+            let (chunk_no, region) = (resync.chunk, resync.region);
             // The time counts only while the chunk has a region to resync, which a sweep or a visit is not.
             if self.chunks[chunk_no].regions() == 0 {
                 self.check_region((chunk_no, region));
@@ -135,25 +138,29 @@ impl Mirror {
         hope
     }
 
-    /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the task.
-    pub(super) fn give_up_rotten(&mut self, task_id: TaskId) -> bool {
+    /// Looks for replicas that do not retain repairs. Returns true if one was marked lost, which also fails the resync.
+    pub(super) fn give_up_rotten(&mut self, resync_id: ResyncId) -> bool {
         let now = self.now;
-        let task = &mut self.tasks[task_id];
-        let (chunk_no, region, in_sync) = (task.chunk, task.region, task.in_sync);
-        task.repairing = [None; VIEWS_MAX];
+        let resync = &mut self.resyncs[resync_id];
+        let (chunk_no, region, in_sync) = (resync.chunk, resync.region, resync.in_sync);
+        resync.repairing = [None; VIEWS_MAX];
         // This is computed before the loop below changes plans: a skipped repair of one replica must not make
         // another one dispensable.
-        let gives: [bool; VIEWS_MAX] =
-            std::array::from_fn(|replica| task.plans.iter().any(|plan| gives(plan, replica as u8, in_sync)));
-        for replica in replicas_in(task.members) {
-            let first = task.plans.iter().enumerate().find_map(|(extent_no, plan)| {
+        let gives: [bool; VIEWS_MAX] = std::array::from_fn(|replica| {
+            resync
+                .plans
+                .iter()
+                .any(|plan| gives(plan, replica as u8, in_sync))
+        });
+        for replica in replicas_in(resync.members) {
+            let first = resync.plans.iter().enumerate().find_map(|(extent_no, plan)| {
                 let blocks =
                     plan.install[usize::from(replica)].filter(|_| plan.repairs >> replica & 1 != 0)?;
                 let extent = u16::from(region) * EXTENTS_PER_REGION as u16 + extent_no as u16;
                 Some((extent, blocks.trailing_zeros() as u8))
             });
             let Some((extent, block)) = first else { continue };
-            task.repairing[usize::from(replica)] = Some((extent, block));
+            resync.repairing[usize::from(replica)] = Some((extent, block));
             let last_repair = &self.chunks[chunk_no].replicas[usize::from(replica)].last_repair;
             let again = (last_repair.extent, last_repair.block) == (extent, block)
                 && last_repair.times >= REPAIRS_MAX
@@ -166,21 +173,21 @@ impl Mirror {
                 return true;
             }
             // The replica is still needed. Its bad block stays, and is read from others.
-            for plan in &mut task.plans {
+            for plan in &mut resync.plans {
                 if plan.repairs >> replica & 1 != 0 {
                     plan.install[usize::from(replica)] = None;
                 }
             }
-            task.repairing[usize::from(replica)] = None;
+            resync.repairing[usize::from(replica)] = None;
         }
         false
     }
 
-    /// Counts the repairs of a task that were written.
-    pub(super) fn count_repairs(&mut self, task_id: TaskId) {
-        let (chunk_no, now) = (self.tasks[task_id].chunk, self.now);
-        for replica in replicas_in(self.tasks[task_id].members) {
-            let Some((extent, block)) = self.tasks[task_id].repairing[usize::from(replica)] else {
+    /// Counts the repairs of a resync that were written.
+    pub(super) fn count_repairs(&mut self, resync_id: ResyncId) {
+        let (chunk_no, now) = (self.resyncs[resync_id].chunk, self.now);
+        for replica in replicas_in(self.resyncs[resync_id].members) {
+            let Some((extent, block)) = self.resyncs[resync_id].repairing[usize::from(replica)] else {
                 continue;
             };
             let last_repair = &mut self.chunks[chunk_no].replicas[usize::from(replica)].last_repair;

@@ -17,7 +17,7 @@
 
 use crate::mirror::parts::deadline::Remaining;
 use crate::mirror::parts::index::ChunkNo;
-use crate::mirror::parts::task::Work;
+use crate::mirror::parts::resync::Work;
 use crate::mirror::parts::walk::split;
 use crate::mirror::{Chore, Mirror, Phase};
 
@@ -93,7 +93,7 @@ impl Mirror {
         self.scrub_region(next);
         let (chunk_no, region) = split(next);
         let is_free = self.chunks[chunk_no].busy() >> region & 1 == 0;
-        (is_free && self.may_sync(chunk_no)).then_some((chunk_no, region, Work::Resync))
+        (is_free && self.may_sync(chunk_no)).then_some((chunk_no, region, Work::Check))
     }
 
     /// Chooses the region that is verified first.

@@ -1,20 +1,20 @@
-//! Spreads the tasks of a rebuild over the disks, so that as many as possible read and write at once.
+//! Spreads the resyncs of a rebuild over the disks, so that as many as possible read and write at once.
 //!
 //! Each disk has a *window* as a source, and another as a target: its even part of the allowance.
 //! The first chunk or group whose disks are all within theirs gets the next
-//! task, so few are half copied at any time. If there is none, the one with the least busy disks does.
+//! resync, so few are half copied at any time. If there is none, the one with the least busy disks does.
 
 use crate::mirror::Mirror;
 use crate::mirror::parts::chunk::replicas_in;
 use crate::mirror::parts::index::ChunkNo;
-use crate::mirror::parts::task::Work;
+use crate::mirror::parts::resync::Work;
 
 /// The largest window. More would only queue there.
 const WINDOW_MAX: u16 = 16;
-/// Most chunks or groups that are looked at for one task.
+/// Most chunks or groups that are looked at for one resync.
 const LOOKS_MAX: usize = 512;
 
-/// Finds the candidate for the next task.
+/// Finds the candidate for the next resync.
 pub(in crate::mirror) struct Choice<T> {
     window: u16,
     looks: usize,
@@ -22,17 +22,21 @@ pub(in crate::mirror) struct Choice<T> {
 }
 
 impl<T> Choice<T> {
-    /// Offers a candidate whose busiest disk has so many tasks.
-    pub(in crate::mirror) fn offer(&mut self, tasks: u16, candidate: T) {
+    /// Offers a candidate whose busiest disk has so many resyncs.
+    pub(in crate::mirror) fn offer(&mut self, resyncs: u16, candidate: T) {
         self.looks += 1;
-        if tasks < self.best.as_ref().map_or(WINDOW_MAX, |(least, _)| *least) {
-            self.best = Some((tasks, candidate));
+        if resyncs < self.best.as_ref().map_or(WINDOW_MAX, |(least, _)| *least) {
+            self.best = Some((resyncs, candidate));
         }
     }
 
     /// Whether further candidates should be offered.
     pub(in crate::mirror) fn is_open(&self) -> bool {
-        self.looks < LOOKS_MAX && self.best.as_ref().is_none_or(|(tasks, _)| *tasks >= self.window)
+        self.looks < LOOKS_MAX
+            && self
+                .best
+                .as_ref()
+                .is_none_or(|(resyncs, _)| *resyncs >= self.window)
     }
 
     pub(in crate::mirror) fn best(self) -> Option<T> {
@@ -41,45 +45,45 @@ impl<T> Choice<T> {
 }
 
 impl Mirror {
-    /// The longest time for which the disk of a paced task or job has not answered, milliseconds.
+    /// The longest time for which the disk of a paced resync or job has not answered, milliseconds.
     pub fn silence(&mut self) -> u64 {
         if self.sync_queue.paced == 0 {
             return 0;
         }
-        self.count_tasks();
+        self.count_resyncs();
         let waited_for = self
             .disks
             .iter()
-            .filter(|disk| disk.out > 0 && disk.tasks != [0; 2] && !disk.abandoned);
+            .filter(|disk| disk.out > 0 && disk.resyncs != [0; 2] && !disk.abandoned);
         waited_for
             .map(|disk| self.now.saturating_sub(disk.progress))
             .max()
             .unwrap_or(0)
     }
 
-    fn count_tasks(&mut self) {
-        self.disks.iter_mut().for_each(|disk| disk.tasks = [0; 2]);
-        for task in self
-            .tasks
+    fn count_resyncs(&mut self) {
+        self.disks.iter_mut().for_each(|disk| disk.resyncs = [0; 2]);
+        for resync in self
+            .resyncs
             .iter()
-            .filter(|task| task.works() && task.work.is_paced())
+            .filter(|resync| resync.works() && resync.work.is_paced())
         {
-            let chunk = &self.chunks[task.chunk];
+            let chunk = &self.chunks[resync.chunk];
             for replica in replicas_in(chunk.in_sync | chunk.active) {
-                self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].tasks
+                self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].resyncs
                     [usize::from(chunk.active >> replica & 1)] += 1;
             }
         }
         for (disk, is_target) in self.coding.disks_of_jobs() {
-            self.disks[usize::from(disk)].tasks[usize::from(is_target)] += 1;
+            self.disks[usize::from(disk)].resyncs[usize::from(is_target)] += 1;
         }
     }
 
     pub(in crate::mirror) fn begin_choice<T>(&mut self) -> Choice<T> {
-        self.count_tasks();
-        let tasks = self.sync_queue.allowance.tasks.max(self.chores.due_tasks);
+        self.count_resyncs();
+        let resyncs = self.sync_queue.allowance.resyncs.max(self.chores.due_resyncs);
         Choice {
-            window: tasks.div_ceil(self.disks.len() as u16).max(1),
+            window: resyncs.div_ceil(self.disks.len() as u16).max(1),
             looks: 0,
             best: None,
         }
@@ -108,13 +112,13 @@ impl Mirror {
                     continue;
                 }
                 let chunk = &self.chunks[chunk_no];
-                let tasks = replicas_in(chunk.in_sync | chunk.active).map(|replica| {
-                    self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].tasks
+                let resyncs = replicas_in(chunk.in_sync | chunk.active).map(|replica| {
+                    self.disks[usize::from(chunk.replicas[usize::from(replica)].disk)].resyncs
                         [usize::from(chunk.active >> replica & 1)]
                 });
-                let tasks = tasks.max();
+                let resyncs = resyncs.max();
                 let waits = chunk.shortcut.is_asked || chunk.shortcut.needs_map;
-                choice.offer(tasks.filter(|_| !waits).unwrap_or(WINDOW_MAX), chunk_no);
+                choice.offer(resyncs.filter(|_| !waits).unwrap_or(WINDOW_MAX), chunk_no);
             }
             if let Some(chunk_no) = choice.best() {
                 let chunk = &self.chunks[chunk_no];

@@ -1,19 +1,19 @@
-//! Finds the regions that a rebuilding replica already has, so that they need no task.
+//! Finds the regions that a rebuilding replica already has, so that they need no resync.
 //!
 //! All members of the chunk first *map* it, which they do from memory: a region without records on both sides is equal. If both have
 //! records, they then *summarise* the chunk, at the pace of rebuilds: a region with the same hash on both sides is equal. Either
-//! stands for a task that would have found equal digests, and changed nothing.
+//! stands for a resync that would have found equal digests, and changed nothing.
 //!
 //! The regions are not locked meanwhile, and a rebuilding replica gets no write to a region that is not equal yet. So an answer counts
 //! only for the regions that were quiet when it was asked for, and that nothing has touched since. It never counts
 //! * for a region that needs a resync or a verification, or that any member is unsure of: there equal records are not equal bytes;
-//! * for a replica that was dropped as rotten: its records are equal, and only a task reads its data back.
+//! * for a replica that was dropped as rotten: its records are equal, and only a resync reads its data back.
 
 use crate::ids::REGIONS_PER_CHUNK;
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::{ChunkNo, TaskId};
+use crate::mirror::parts::index::{ChunkNo, ResyncId};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::task::{Stage, Work};
+use crate::mirror::parts::resync::{Stage, Work};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::{Reply, Request};
@@ -40,12 +40,12 @@ impl Mirror {
         shortcut.needs_map && !shortcut.is_asked
     }
 
-    /// Asks the members of a new task for their maps or summaries.
-    pub(super) fn begin_summary(&mut self, task_id: TaskId, out: &mut Vec<Effect>) {
+    /// Asks the members of a new resync for their maps or summaries.
+    pub(super) fn begin_summary(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
         let (chunk_no, first, work) = (
-            self.tasks[task_id].chunk,
-            self.tasks[task_id].region,
-            self.tasks[task_id].work,
+            self.resyncs[resync_id].chunk,
+            self.resyncs[resync_id].region,
+            self.resyncs[resync_id].work,
         );
         let chunk = &self.chunks[chunk_no];
         let is_quiet = |&region: &u8| {
@@ -53,43 +53,44 @@ impl Mirror {
         };
         let quiet = (0..REGIONS_PER_CHUNK as u8).filter(is_quiet);
         let untouched = quiet.fold(0, |regions, region| regions | 1 << region) & !chunk.locked;
-        let (task, chunk) = (&mut self.tasks[task_id], &mut self.chunks[chunk_no]);
-        (task.in_sync, task.members) = (chunk.in_sync, chunk.in_sync | chunk.active & !chunk.lost);
-        task.summaries = vec![None; crate::mirror::parts::plan::VIEWS_MAX];
-        (task.stage, task.to_summarise) = (Stage::Summing, std::mem::take(&mut chunk.shortcut.to_summarise));
+        let (resync, chunk) = (&mut self.resyncs[resync_id], &mut self.chunks[chunk_no]);
+        (resync.in_sync, resync.members) = (chunk.in_sync, chunk.in_sync | chunk.active & !chunk.lost);
+        resync.summaries = vec![None; crate::mirror::parts::plan::VIEWS_MAX];
+        (resync.stage, resync.to_summarise) =
+            (Stage::Summing, std::mem::take(&mut chunk.shortcut.to_summarise));
         (chunk.shortcut.is_asked, chunk.shortcut.untouched) = (true, untouched);
         if work == Work::Map {
             chunk.shortcut.needs_map = false;
             chunk.check |= std::mem::take(&mut chunk.shortcut.flawed);
         }
-        for replica in replicas_in(task.members) {
+        for replica in replicas_in(resync.members) {
             let chunk = self.chunk_ref(chunk_no, replica);
             let request = match work {
                 Work::Map => Request::Map(chunk),
                 _ => Request::Summary { chunk, first },
             };
-            self.send_step(task_id, Step::Summary { replica }, replica, request, out);
+            self.send_step(resync_id, Step::Summary { replica }, replica, request, out);
         }
     }
 
     /// Judges the answers of all members.
-    pub(super) fn end_summary(&mut self, task_id: TaskId) {
-        let task = &mut self.tasks[task_id];
-        let (chunk_no, first, work, in_sync) = (task.chunk, task.region, task.work, task.in_sync);
+    pub(super) fn end_summary(&mut self, resync_id: ResyncId) {
+        let resync = &mut self.resyncs[resync_id];
+        let (chunk_no, first, work, in_sync) = (resync.chunk, resync.region, resync.work, resync.in_sync);
         let (answers, wanted, members) = (
-            std::mem::take(&mut task.summaries),
-            task.to_summarise,
-            task.members,
+            std::mem::take(&mut resync.summaries),
+            resync.to_summarise,
+            resync.members,
         );
-        task.stage = Stage::Idle;
+        resync.stage = Stage::Idle;
         let is_valid = self.may_sync(chunk_no) && self.chunks[chunk_no].in_sync == in_sync;
         let chunk = &mut self.chunks[chunk_no];
         let sources = || replicas_in(in_sync).map(|replica| &answers[usize::from(replica)]);
-        let needs_task = match planted::on(Bug::SummarySkipsCheck) {
+        let needs_resync = match planted::on(Bug::SummarySkipsCheck) {
             true => 0,
             false => chunk.unsettled | chunk.check | chunk.thorough,
         };
-        let open = chunk.shortcut.untouched & !needs_task;
+        let open = chunk.shortcut.untouched & !needs_resync;
         let mut found = 0;
         for replica in replicas_in(members & !in_sync & chunk.active).filter(|_| is_valid) {
             let (own, there) = (
@@ -127,6 +128,6 @@ impl Mirror {
             chunk.shortcut.stored = Some((records, extents));
         }
         self.note_records(chunk_no, found);
-        self.unlock(task_id);
+        self.unlock(resync_id);
     }
 }

@@ -7,8 +7,8 @@
 //! it is safe elsewhere, and no region stays locked while the driver works.
 
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, CHUNK, EXTENTS_PER_REGION};
-use crate::mirror::parts::index::{ChunkNo, TaskId};
-use crate::mirror::parts::task::{Task, Work};
+use crate::mirror::parts::index::{ChunkNo, ResyncId};
+use crate::mirror::parts::resync::{Resync, Work};
 use crate::mirror::parts::types::{BlockPlace, Correction, Divergence, Verification};
 use crate::mirror::parts::walk::Walk;
 use crate::mirror::{Effect, Mirror};
@@ -21,7 +21,7 @@ pub(super) struct Verifying {
     pass: u32,
     walk: Option<Walk>,
     divergences: Vec<Divergence>,
-    /// The corrections that no task has.
+    /// The corrections that no resync has.
     corrections: Vec<Correction>,
     corrected: u64,
 }
@@ -46,17 +46,17 @@ impl Mirror {
 
     /// Where the verification stands.
     pub fn verification(&self) -> Verification {
-        let working = || self.tasks.iter().filter(|task| task.works());
-        let regions = working().filter(|task| task.work == Work::Verify);
+        let working = || self.resyncs.iter().filter(|resync| resync.works());
+        let regions = working().filter(|resync| resync.work == Work::Verify);
         let lowest = self.passes.verifying.walk.as_ref().and_then(Walk::lowest);
         // The pass stays at its last region until the parity is proved too.
         let stripes =
             (self.passes.verifying.walk.is_some() && self.unproved_groups() > 0).then(|| self.regions() - 1);
-        let taken: usize = working().map(|task| task.corrections.len()).sum();
+        let taken: usize = working().map(|resync| resync.corrections.len()).sum();
         Verification {
             pass: self.passes.verifying.pass,
             next: regions
-                .map(Task::region_in_volume)
+                .map(Resync::region_in_volume)
                 .chain(lowest)
                 .chain(stripes)
                 .min(),
@@ -109,48 +109,49 @@ impl Mirror {
         Some((chunk_no, region, Work::Verify))
     }
 
-    /// Decides whether a new task compares all bytes, and gives it the corrections of its region.
-    pub(super) fn begin_verifying(&mut self, task_id: TaskId) {
-        let (task, verifying) = (&mut self.tasks[task_id], &mut self.passes.verifying);
-        let chunk = &mut self.chunks[task.chunk];
+    /// Decides whether a new resync compares all bytes, and gives it the corrections of its region.
+    pub(super) fn begin_verifying(&mut self, resync_id: ResyncId) {
+        let (resync, verifying) = (&mut self.resyncs[resync_id], &mut self.passes.verifying);
+        let chunk = &mut self.chunks[resync.chunk];
         let lowest = verifying.walk.as_ref().and_then(Walk::lowest);
-        let is_unverified = lowest.is_some_and(|lowest| lowest <= task.region_in_volume());
-        task.is_thorough = match task.work {
+        let is_unverified = lowest.is_some_and(|lowest| lowest <= resync.region_in_volume());
+        resync.is_thorough = match resync.work {
             Work::Hash => return,
             Work::Verify => true,
-            Work::Resync => false,
+            Work::Check => false,
             Work::Rebuild | Work::Map | Work::Summary | Work::Sweep(_) | Work::Code(_) => {
                 is_unverified && chunk.in_sync.count_ones() > 1
             }
         };
-        if chunk.thorough >> task.region & 1 != 0 {
-            chunk.thorough &= !(1 << task.region);
-            task.is_thorough = true;
-            let is_here = |one: &mut Correction| region_of(one.divergence.place) == (task.chunk, task.region);
-            task.corrections = verifying.corrections.extract_if(.., is_here).collect();
+        if chunk.thorough >> resync.region & 1 != 0 {
+            chunk.thorough &= !(1 << resync.region);
+            resync.is_thorough = true;
+            let is_here =
+                |one: &mut Correction| region_of(one.divergence.place) == (resync.chunk, resync.region);
+            resync.corrections = verifying.corrections.extract_if(.., is_here).collect();
         }
     }
 
-    /// Queues again what a task that has stopped working leaves undone.
-    pub(super) fn end_verifying(&mut self, task_id: TaskId, is_done: bool) {
-        let (task, verifying) = (&mut self.tasks[task_id], &mut self.passes.verifying);
-        let corrections = std::mem::take(&mut task.corrections);
-        if let (Work::Verify, Some(walk)) = (task.work, &mut verifying.walk)
-            && (!is_done || task.has_overflowed)
+    /// Queues again what a resync that has stopped working leaves undone.
+    pub(super) fn end_verifying(&mut self, resync_id: ResyncId, is_done: bool) {
+        let (resync, verifying) = (&mut self.resyncs[resync_id], &mut self.passes.verifying);
+        let corrections = std::mem::take(&mut resync.corrections);
+        if let (Work::Verify, Some(walk)) = (resync.work, &mut verifying.walk)
+            && (!is_done || resync.has_overflowed)
         {
-            walk.repeat(task.region_in_volume());
+            walk.repeat(resync.region_in_volume());
         }
         if is_done {
-            verifying.corrected += task.corrected.len() as u64;
-        } else if task.is_thorough && (task.work == Work::Resync || !corrections.is_empty()) {
+            verifying.corrected += resync.corrected.len() as u64;
+        } else if resync.is_thorough && (resync.work == Work::Check || !corrections.is_empty()) {
             verifying.corrections.extend(corrections);
-            let place = (task.chunk, task.region);
+            let place = (resync.chunk, resync.region);
             self.check_bytes(place);
         }
     }
 
-    /// Notes a divergence that a task has found.
-    pub(super) fn diverged(&mut self, task_id: TaskId, divergence: Divergence) {
+    /// Notes a divergence that a resync has found.
+    pub(super) fn diverged(&mut self, resync_id: ResyncId, divergence: Divergence) {
         let Verifying {
             divergences,
             corrections,
@@ -162,7 +163,7 @@ impl Mirror {
         }
         match divergences.len() < DIVERGENCES_MAX {
             true => divergences.push(divergence),
-            false => self.tasks[task_id].has_overflowed = true,
+            false => self.resyncs[resync_id].has_overflowed = true,
         }
     }
 }

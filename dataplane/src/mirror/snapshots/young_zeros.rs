@@ -60,7 +60,7 @@ impl Mirror {
             for (chunk, region) in std::mem::take(&mut self.young_zeros.regions) {
                 self.sweep_discards(chunk, region);
             }
-            self.sync_queue.tasks_due = true;
+            self.sync_queue.resyncs_due = true;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ONE_REGION: Allowance = Allowance { tasks: 1, bytes: 1 };
+const ONE_REGION: Allowance = Allowance { resyncs: 1, bytes: 1 };
 
 impl Scene {
     fn allow(&mut self, allowance: Allowance) {
@@ -111,8 +111,13 @@ fn the_hash_pass_finds_data_that_differs_under_equal_records() {
     // The scene's disks put nothing into the memory of a read. This one does.
     scene.reads_lost.push(VolumeDisk(1));
     assert_eq!(scene.hash(3).regions_left, 1);
-    let task = scene.mirror.tasks.iter_mut().find(|task| task.works()).unwrap();
-    task.memory.as_mut().unwrap().bytes_mut(0, 1)[7] ^= 1;
+    let resync = scene
+        .mirror
+        .resyncs
+        .iter_mut()
+        .find(|resync| resync.works())
+        .unwrap();
+    resync.memory.as_mut().unwrap().bytes_mut(0, 1)[7] ^= 1;
     let (holes, bad, lost, crcs) = (0, 0, 0, [0; 16]);
     let read = scene.stuck.pop().unwrap();
     scene.mirror.replied(

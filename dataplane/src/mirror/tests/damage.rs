@@ -48,11 +48,11 @@ fn a_bad_block_is_reported_for_the_views_that_show_it() {
     std::sync::Arc::make_mut(&mut scene.mirror.config.history).retained = vec![early, late];
     let mut report = |overwritten: (u64, u16)| {
         let mut out = Vec::new();
-        scene.mirror.tasks[TaskId::default()].known =
+        scene.mirror.resyncs[ResyncId::default()].known =
             vec![(Version(overwritten.0), [overwritten.1; EXTENTS_PER_REGION])];
         scene
             .mirror
-            .report_record((TaskId::default(), 0), (Version::ZERO, 0b10), &mut out);
+            .report_record((ResyncId::default(), 0), (Version::ZERO, 0b10), &mut out);
         out.pop().map(|effect| match effect {
             Effect::Damaged(damage) => damage.snapshots,
             other => panic!("{other:?}"),

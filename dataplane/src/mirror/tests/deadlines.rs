@@ -21,14 +21,14 @@ impl Scene {
     }
 
     /// Lets time pass as a reactor does, without ticks while the volume rests. Returns the number of ticks.
-    fn keep_deadlines(&mut self, ms: u64, tasks: u16) -> u64 {
+    fn keep_deadlines(&mut self, ms: u64, resyncs: u16) -> u64 {
         let (mut now, end, mut ticks) = (self.mirror.now, self.mirror.now + ms, 0);
         while now < end {
             self.mirror.woken(now);
             self.mirror.tick(now, &mut self.out);
             let rests_until = self.mirror.rests_until().unwrap_or(0);
             if rests_until <= now && self.mirror.has_due_regions() {
-                self.mirror.catch_up(tasks, &mut self.out);
+                self.mirror.catch_up(resyncs, &mut self.out);
             }
             self.play();
             (now, ticks) = (rests_until.max(now + 100), ticks + 1);
@@ -84,11 +84,11 @@ fn a_column_is_built_by_its_deadline() {
 }
 
 #[test]
-fn work_without_tasks_is_behind_after_its_deadline_until_it_is_done() {
+fn work_without_resyncs_is_behind_after_its_deadline_until_it_is_done() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.queue_merges();
-    for (ms, tasks, is_behind) in [(LIMIT_MS - 5_000, 0, false), (10_000, 0, true), (1_000, 1, false)] {
-        scene.keep_deadlines(ms, tasks);
+    for (ms, resyncs, is_behind) in [(LIMIT_MS - 5_000, 0, false), (10_000, 0, true), (1_000, 1, false)] {
+        scene.keep_deadlines(ms, resyncs);
         assert_eq!(
             [Chore::Merge, Chore::Scrub].map(|chore| scene.chore(chore).is_behind),
             [is_behind; 2]
@@ -117,14 +117,14 @@ fn a_resting_volume_wakes_for_its_scrub_and_is_not_behind() {
 }
 
 #[test]
-fn needed_merges_keep_a_task_only_shortly_after_a_grant() {
+fn needed_merges_keep_a_resync_only_shortly_after_a_grant() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.keep_deadlines(1_000, 0);
     scene.mirror.crowding.until = u64::MAX;
     scene.mirror.catch_up(3, &mut scene.out);
     let granted = scene.mirror.now;
-    for (after, tasks) in [(100, 1), (900, 1), (1_000, 0)] {
+    for (after, resyncs) in [(100, 1), (900, 1), (1_000, 0)] {
         scene.mirror.tick(granted + after, &mut scene.out);
-        assert_eq!(scene.mirror.chores.due_tasks, tasks, "{after}");
+        assert_eq!(scene.mirror.chores.due_resyncs, resyncs, "{after}");
     }
 }

@@ -44,7 +44,7 @@ fn an_edge_is_read_elsewhere_when_its_disk_hangs() {
     assert_eq!(scene.mirror.edges.late(), 0);
 }
 
-/// A disk hangs while regions are compared after a crash, with a limit of one resync task.
+/// A disk hangs while regions are compared after a crash, with a limit of one resync.
 #[test]
 fn regions_are_made_equal_while_a_disk_hangs() {
     let limits = Limits {

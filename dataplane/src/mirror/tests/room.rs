@@ -86,7 +86,7 @@ fn a_region_is_copied_again_after_a_failed_write_to_a_rebuilding_replica() {
     assert_eq!(scene.first[0], scene.first[1]);
 }
 
-/// Each replica repairs a block of the other. The task outlasts the refusal, since the rebuilding replica answers later.
+/// Each replica repairs a block of the other. The resync outlasts the refusal, since the rebuilding replica answers later.
 #[test]
 fn a_repair_that_the_last_replica_has_no_room_for_is_retried() {
     let arena = Arena::new(1).unwrap();

@@ -27,14 +27,14 @@ fn waiting(disks: &[u128], backlog: Backlog) -> Scene {
     scene
 }
 
-/// A tick of the reactor with one task. One byte is enough for one region. Returns what counts against the rate.
+/// A tick of the reactor with one resync. One byte is enough for one region. Returns what counts against the rate.
 fn tick(shares: &mut Shares, scenes: &mut [Scene], bytes: u64) -> u64 {
     shares.begin();
     for (scene, n) in scenes.iter_mut().zip(0..) {
         shares.note(VolumeIndex(n), &mut scene.mirror);
     }
     let spent = shares.spent();
-    shares.give(Allowance { tasks: 1, bytes }, 0, |index, part| {
+    shares.give(Allowance { resyncs: 1, bytes }, 0, |index, part| {
         let scene = &mut scenes[usize::from(index.0)];
         scene.mirror.allow(part, &mut scene.out);
         scene.mirror.is_copying()
@@ -75,7 +75,7 @@ fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
 }
 
 #[test]
-fn a_sweep_keeps_its_share_while_comparisons_have_all_tasks() {
+fn a_sweep_keeps_its_share_while_comparisons_have_all_resyncs() {
     let mut scenes = [waiting(&[1, 2], Backlog::Sweep)];
     let scene = &mut scenes[0];
     scene.mirror.load(ChunkNo(0));

@@ -27,7 +27,7 @@ fn is_skipped(before: Step, after: Step) -> bool {
     scene.stuck.clear();
     scene
         .mirror
-        .allow(Allowance { tasks: 1, bytes: 1 }, &mut scene.out);
+        .allow(Allowance { resyncs: 1, bytes: 1 }, &mut scene.out);
     scene.play();
     let asked = std::mem::take(&mut scene.stuck);
     assert_eq!(asked.len(), 2);
@@ -60,7 +60,7 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
         scene.writes_lost.push(VolumeDisk(0));
         scene.submit(1, OpKind::Write, arena);
     };
-    let task: Step = |scene, _| {
+    let resync: Step = |scene, _| {
         scene.digests_lost.push(VolumeDisk(0));
         scene.chunk(0).check = 1;
         scene.mirror.sync_queue.chunks.insert(ChunkNo(0));
@@ -72,7 +72,7 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
     let cases: [(Bug, Step, Step); 5] = [
         (Bug::SummaryDuringWrite, write, NOTHING),
         (Bug::SummaryIgnoresWrite, NOTHING, write),
-        (Bug::SummaryIgnoresTask, NOTHING, task),
+        (Bug::SummaryIgnoresResync, NOTHING, resync),
         (Bug::SummarySkipsCheck, NOTHING, |scene, _| {
             scene.chunk(0).check = 1
         }),

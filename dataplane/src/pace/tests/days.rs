@@ -20,7 +20,7 @@ const VOLUMES: usize = 4;
 const REGIONS: u64 = 20 * MIB / VOLUMES as u64;
 const CHANGE: u64 = REGIONS / 50;
 const GUESTS: f64 = 0.25;
-/// The round trips of a task, microseconds.
+/// The round trips of a resync, microseconds.
 const NETWORK_US: f64 = 1_000.0;
 
 /// A modelled device of `benches/README.md`, in microseconds. A write includes the seek that its flush pays for.
@@ -92,7 +92,7 @@ impl Volume {
         (0..Chore::Scrub as usize).find(|&chore| self.waiting[chore] > 0)
     }
 
-    fn tasks(&self) -> u16 {
+    fn resyncs(&self) -> u16 {
         self.working.iter().sum::<u64>() as u16
     }
 }
@@ -147,8 +147,8 @@ impl Node {
             turn: 0,
         });
         let (pressure, mut pacer, mut turns) = (Pressure::default(), Pacer::default(), DueTurns::default());
-        // Volume, chore, and the time that the task still needs.
-        let mut tasks: Vec<(usize, usize, f64)> = Vec::new();
+        // Volume, chore, and the time that the resync still needs.
+        let mut resyncs: Vec<(usize, usize, f64)> = Vec::new();
         let (mut outcome, mut spent, mut due) = (Outcome::default(), 0, Vec::new());
         for now in (0..days * DAY).step_by(TICK_MS as usize) {
             due.clear();
@@ -160,13 +160,13 @@ impl Node {
                     volume.waiting[Chore::Rebuild as usize] = 2 * REGIONS / (3 * self.disks);
                 }
                 for chore in 0..4 {
-                    let (tasks, is_blocked) = (volume.waiting[chore], volume.is_blocked(chore));
-                    let regions = tasks + volume.working[chore];
+                    let (resyncs, is_blocked) = (volume.waiting[chore], volume.is_blocked(chore));
+                    let regions = resyncs + volume.working[chore];
                     volume.deadlines[chore].tick(
                         now,
                         Remaining {
                             regions,
-                            tasks,
+                            resyncs,
                             is_blocked,
                         },
                     );
@@ -201,22 +201,22 @@ impl Node {
             let allowance = pacer.tick(&pressure, tick);
             let mut granted = [0; VOLUMES];
             for (VolumeIndex(v), more) in
-                turns.grant(&mut due, tasks.len() as u16, self.disks as u16, allowance)
+                turns.grant(&mut due, resyncs.len() as u16, self.disks as u16, allowance)
             {
-                granted[usize::from(v)] = volumes[usize::from(v)].tasks() + more;
+                granted[usize::from(v)] = volumes[usize::from(v)].resyncs() + more;
             }
             let mut us = 1e3 * TICK_MS as f64;
             while us > 0.0 {
                 for (v, volume) in volumes.iter_mut().enumerate() {
                     loop {
                         let mut turn = (1..=4).map(|ahead| (volume.turn + ahead) % 4);
-                        let chore = if volume.tasks() < granted[v]
+                        let chore = if volume.resyncs() < granted[v]
                             && let Some(chore) = turn.find(|&chore| volume.is_due(chore))
                         {
                             volume.turn = chore;
                             chore
                         } else if first.is_some_and(|(_, first)| first == v)
-                            && volume.tasks() < allowance.tasks
+                            && volume.resyncs() < allowance.resyncs
                             && spent < allowance.bytes
                             && let Some(chore) = volume.backlog()
                         {
@@ -234,14 +234,14 @@ impl Node {
                             bytes
                         };
                         outcome.load += time / (lanes * 1e3 * (days * DAY) as f64);
-                        tasks.push((v, chore, time / 2.0 + NETWORK_US));
+                        resyncs.push((v, chore, time / 2.0 + NETWORK_US));
                     }
                 }
-                // A task keeps one lane of two disks busy, and may meet other tasks there.
-                let speed = free / (1.0 + 2.0 * tasks.len().saturating_sub(1) as f64 / lanes);
-                let step = tasks.iter().map(|task| task.2 / speed).fold(us, f64::min);
+                // A resync keeps one lane of two disks busy, and may meet other resyncs there.
+                let speed = free / (1.0 + 2.0 * resyncs.len().saturating_sub(1) as f64 / lanes);
+                let step = resyncs.iter().map(|resync| resync.2 / speed).fold(us, f64::min);
                 us -= step;
-                tasks.retain_mut(|(v, chore, time)| {
+                resyncs.retain_mut(|(v, chore, time)| {
                     *time -= step * speed;
                     volumes[*v].working[*chore] -= u64::from(*time < 1.0);
                     *time >= 1.0

@@ -1,4 +1,4 @@
-//! Does for a mirror's background work what a reactor does after each tick: it gives an allowance, and tasks for due regions.
+//! Does for a mirror's background work what a reactor does after each tick: it gives an allowance, and resyncs for due regions.
 
 use unibody_dataplane::mirror::{Allowance, Backlog, Effect, Limits, Mirror};
 
@@ -8,8 +8,8 @@ use super::random::Random;
 const PACED: u64 = 10_000_000_000;
 /// A deadline that passes many times in a run.
 const SHORT_MS: u64 = 2_000;
-/// Most tasks that a grant has for due regions.
-const TASKS: u16 = 4;
+/// Most resyncs that a grant has for due regions.
+const RESYNCS: u16 = 4;
 
 /// What moves the background work of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,10 +27,10 @@ pub enum Pace {
 /// What a mirror gets until its next tick.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Grant {
-    /// The tasks of the allowance, if that changes.
+    /// The resyncs of the allowance, if that changes.
     allowed: Option<u16>,
-    /// The tasks for due regions.
-    tasks: u16,
+    /// The resyncs for due regions.
+    resyncs: u16,
 }
 
 impl Pace {
@@ -60,7 +60,7 @@ impl Pace {
         }
     }
 
-    /// Draws a grant. Other volumes of a busy reactor may have taken all tasks.
+    /// Draws a grant. Other volumes of a busy reactor may have taken all resyncs.
     pub(crate) fn grant(self, random: &mut Random) -> Grant {
         let allowed = match self {
             Pace::Usual | Pace::Late => None,
@@ -69,37 +69,37 @@ impl Pace {
         };
         Grant {
             allowed,
-            tasks: match self {
-                Pace::Usual => TASKS,
-                _ => random.range(0, TASKS.into()) as u16,
+            resyncs: match self {
+                Pace::Usual => RESYNCS,
+                _ => random.range(0, RESYNCS.into()) as u16,
             },
         }
     }
 }
 
 impl Grant {
-    /// Gives the grant as a reactor does: the tasks only if regions are due. Returns whether they were given.
+    /// Gives the grant as a reactor does: the resyncs only if regions are due. Returns whether they were given.
     pub(crate) fn give(self, mirror: &mut Mirror, out: &mut Vec<Effect>) -> bool {
         self.allow(mirror, out);
-        let is_given = self.tasks > 0 && mirror.has_due_regions();
+        let is_given = self.resyncs > 0 && mirror.has_due_regions();
         if is_given {
-            mirror.catch_up(self.tasks, out);
+            mirror.catch_up(self.resyncs, out);
         }
         is_given
     }
 
-    /// Gives the tasks in any case, since merges that become needed keep one beyond the next tick.
+    /// Gives the resyncs in any case, since merges that become needed keep one beyond the next tick.
     pub(crate) fn give_late(self, mirror: &mut Mirror, out: &mut Vec<Effect>) {
         self.allow(mirror, out);
-        mirror.catch_up(self.tasks, out);
+        mirror.catch_up(self.resyncs, out);
     }
 
     fn allow(self, mirror: &mut Mirror, out: &mut Vec<Effect>) {
-        if let Some(tasks) = self.allowed {
-            mirror.copy_gently(self.tasks < TASKS / 2);
+        if let Some(resyncs) = self.allowed {
+            mirror.copy_gently(self.resyncs < RESYNCS / 2);
             let has_no_deadline = mirror.backlog() == Some(Backlog::UrgentSweep);
-            let (tasks, bytes) = (tasks.max(has_no_deadline.into()), u64::MAX);
-            mirror.allow(Allowance { tasks, bytes }, out);
+            let (resyncs, bytes) = (resyncs.max(has_no_deadline.into()), u64::MAX);
+            mirror.allow(Allowance { resyncs, bytes }, out);
         }
     }
 }

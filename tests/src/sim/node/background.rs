@@ -49,7 +49,7 @@ impl World {
             return Ok(());
         }
         let allowance = Allowance {
-            tasks: self.random.below(7) as u16,
+            resyncs: self.random.below(7) as u16,
             bytes: self.random.pick(&[0, 100 << 10, 1 << 20, u64::MAX]),
         };
         let (number, faulty) = ((self.now / 3_000_000) as u32, self.faulty);

@@ -52,7 +52,7 @@ pub(crate) enum Phase {
 
 /// The operation in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Task {
+pub(crate) enum Resync {
     Idle,
     Write {
         version: Version,
@@ -90,7 +90,7 @@ pub(crate) struct Owner {
     /// Its undecided proposal. There is at most one.
     pub(crate) proposed: Option<Change>,
     pub(crate) views: [View; SLOTS],
-    pub(crate) task: Task,
+    pub(crate) resync: Resync,
     /// Number of submitted writes.
     pub(crate) writes: u8,
 }
@@ -110,7 +110,7 @@ impl Owner {
                 trusted: slot.boot,
                 ..View::default()
             }),
-            task: Task::Idle,
+            resync: Resync::Idle,
             writes: 0,
         }
     }
@@ -165,19 +165,19 @@ impl Owner {
         let good = link == Link::Good;
         let trusted = good && self.slots[r].state == SlotState::InSync;
         let required = good && self.required(r, bug);
-        match (self.phase, self.task) {
+        match (self.phase, self.resync) {
             (Phase::Choosing, _) => None,
             (Phase::Equalising { version }, _) => trusted.then_some(Request::Write { version, flush: true }),
-            (Phase::Serving, Task::Idle) => None,
-            (Phase::Serving, Task::Write { version, flush, .. }) => {
+            (Phase::Serving, Resync::Idle) => None,
+            (Phase::Serving, Resync::Write { version, flush, .. }) => {
                 required.then_some(Request::Write { version, flush })
             }
-            (Phase::Serving, Task::Flush { .. }) => required.then_some(Request::Flush),
-            (Phase::Serving, Task::Confirm { from, .. }) => {
+            (Phase::Serving, Resync::Flush { .. }) => required.then_some(Request::Flush),
+            (Phase::Serving, Resync::Confirm { from, .. }) => {
                 let asked = r == from || bug != Some(Bug::ConfirmedByOne);
                 (required && asked).then_some(Request::Confirm)
             }
-            (Phase::Serving, Task::Rebuild { version, target }) => (r == target).then_some(Request::Copy {
+            (Phase::Serving, Resync::Rebuild { version, target }) => (r == target).then_some(Request::Copy {
                 version,
                 flush: bug != Some(Bug::PromotedUnflushed),
             }),
@@ -186,10 +186,10 @@ impl Owner {
 
     /// Whether all required replicas have answered the current step.
     pub(crate) fn all_answered(&self, bug: Option<Bug>) -> bool {
-        let at_first = match self.task {
-            Task::Write { .. } => bug == Some(Bug::AckAtFirst),
-            Task::Flush { .. } => bug == Some(Bug::FlushAtFirst),
-            Task::Confirm { .. } => bug == Some(Bug::ConfirmedByOne),
+        let at_first = match self.resync {
+            Resync::Write { .. } => bug == Some(Bug::AckAtFirst),
+            Resync::Flush { .. } => bug == Some(Bug::FlushAtFirst),
+            Resync::Confirm { .. } => bug == Some(Bug::ConfirmedByOne),
             _ => false,
         };
         let mut required = (0..SLOTS).filter(|&r| self.required(r, bug)).peekable();
@@ -208,8 +208,8 @@ impl Owner {
     }
 
     /// Begins another operation, or the next step of the current one.
-    pub(crate) fn start(&mut self, task: Task) {
-        self.task = task;
+    pub(crate) fn start(&mut self, resync: Resync) {
+        self.resync = resync;
         self.reset_answers();
     }
 
@@ -228,8 +228,8 @@ impl Owner {
     }
 
     fn stop_rebuild(&mut self, r: usize) {
-        if matches!(self.task, Task::Rebuild { target, .. } if target == r) {
-            self.task = Task::Idle;
+        if matches!(self.resync, Resync::Rebuild { target, .. } if target == r) {
+            self.resync = Resync::Idle;
         }
     }
 
@@ -283,8 +283,8 @@ impl Owner {
     /// afterwards.
     pub(crate) fn restart(&mut self) {
         self.phase = Phase::Choosing;
-        if !matches!(self.task, Task::Write { .. } | Task::Flush { .. }) {
-            self.task = Task::Idle;
+        if !matches!(self.resync, Resync::Write { .. } | Resync::Flush { .. }) {
+            self.resync = Resync::Idle;
         }
         self.reset_answers();
     }

@@ -5,7 +5,7 @@ use stateright::{Model, Property};
 use super::action::{Action, Event};
 use super::bug::Bug;
 use super::control::{Change, SlotState, in_sync};
-use super::owner::{Link, Owner, Phase, Task};
+use super::owner::{Link, Owner, Phase, Resync};
 use super::system::{State, Wire};
 use super::{NODES, SLOTS};
 
@@ -115,7 +115,7 @@ impl Search {
         let last = owner.generation == self.generations;
         if owner.leased && !last && self.zombies {
             actions.push(Action::LeaseEnds(n));
-        } else if rightful && matches!(owner.task, Task::Confirm { .. }) {
+        } else if rightful && matches!(owner.resync, Resync::Confirm { .. }) {
             actions.push(Action::LeaseRenewed(n));
         }
         if rightful && !last {
@@ -147,7 +147,7 @@ impl Search {
             actions.push(Action::Hear(n));
         }
         // The next operation begins only when no message of the last one is in flight.
-        let quiet = owner.task == Task::Idle && wires.iter().all(|wire| *wire == Wire::Idle);
+        let quiet = owner.resync == Resync::Idle && wires.iter().all(|wire| *wire == Wire::Idle);
         if owner.phase != Phase::Serving || !quiet {
             return;
         }
@@ -204,7 +204,7 @@ fn trusted_are_equal(_: &Search, state: &State) -> bool {
     let Some(owner) = serving(state) else {
         return true;
     };
-    let writing = matches!(owner.task, Task::Write { .. });
+    let writing = matches!(owner.resync, Resync::Write { .. });
     let value = |r: usize| state.replicas[r].value;
     let mut values = owner.trusted().map(value);
     let first = values.next();

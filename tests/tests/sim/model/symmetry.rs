@@ -9,7 +9,7 @@ use std::hash::{Hash, Hasher};
 
 use super::SLOTS;
 use super::control::{Change, Proposal};
-use super::owner::{Owner, Task};
+use super::owner::{Owner, Resync};
 use super::system::{Node, State};
 
 impl Hash for State {
@@ -75,11 +75,11 @@ fn hash_owner(owner: &Owner, hasher: &mut impl Hasher) {
         fresh,
         proposed,
         views: _,
-        task,
+        resync,
         writes,
     } = owner;
     (generation, phase, served, leased, unflushed, fresh, writes).hash(hasher);
-    (proposed.map(nameless), task.renamed(|_| 0)).hash(hasher);
+    (proposed.map(nameless), resync.renamed(|_| 0)).hash(hasher);
 }
 
 impl State {
@@ -96,7 +96,7 @@ impl State {
                 let proposed = owner.proposed.is_some_and(|change| change.replica() == r);
                 (owner.slots[r], owner.views[r], proposed).hash(&mut hasher);
                 owner
-                    .task
+                    .resync
                     .renamed(|name| usize::from(name == r))
                     .hash(&mut hasher);
             }
@@ -113,19 +113,19 @@ fn nameless(change: Change) -> Change {
     }
 }
 
-impl Task {
-    fn renamed(self, name: impl Fn(usize) -> usize) -> Task {
+impl Resync {
+    fn renamed(self, name: impl Fn(usize) -> usize) -> Resync {
         match self {
-            Task::Confirm { value, from, began } => Task::Confirm {
+            Resync::Confirm { value, from, began } => Resync::Confirm {
                 value,
                 from: name(from),
                 began,
             },
-            Task::Rebuild { version, target } => Task::Rebuild {
+            Resync::Rebuild { version, target } => Resync::Rebuild {
                 version,
                 target: name(target),
             },
-            Task::Idle | Task::Write { .. } | Task::Flush { .. } => self,
+            Resync::Idle | Resync::Write { .. } | Resync::Flush { .. } => self,
         }
     }
 }

@@ -18,7 +18,7 @@
 use super::action::{Action, Event};
 use super::bug::Bug;
 use super::control::{Change, Control, Decision, Proposal, Slot, SlotState, in_sync};
-use super::owner::{Link, Owner, Phase, Task};
+use super::owner::{Link, Owner, Phase, Resync};
 use super::register::{Deceit, Known, Register, Version};
 use super::replica::{Replica, Reply, Request};
 use super::{NODES, SLOTS};
@@ -120,7 +120,7 @@ impl State {
             Action::LeaseEnds(n) => self.owner(n).leased = false,
             Action::LeaseRenewed(n) => {
                 self.owner(n).leased = true;
-                if let Task::Confirm { .. } = self.owner(n).task {
+                if let Resync::Confirm { .. } = self.owner(n).resync {
                     self.read_done(n);
                 }
             }
@@ -156,7 +156,7 @@ impl State {
                     generation: owner.generation,
                     number: owner.writes,
                 };
-                owner.start(Task::Write {
+                owner.start(Resync::Write {
                     version,
                     flush: false,
                     began,
@@ -165,13 +165,13 @@ impl State {
             }
             Action::Flush(n) => {
                 let covers = self.register.newest();
-                self.owner(n).start(Task::Flush { covers });
+                self.owner(n).start(Resync::Flush { covers });
             }
             Action::Read(n, from) => {
                 let began = self.register.known;
                 if let Some(value) = self.fetch(n, from, bug) {
                     let owner = self.owner(n);
-                    owner.start(Task::Confirm { value, from, began });
+                    owner.start(Resync::Confirm { value, from, began });
                     if owner.leased || bug == Some(Bug::ReadUnconfirmed) {
                         self.read_done(n);
                     }
@@ -179,7 +179,7 @@ impl State {
             }
             Action::Rebuild(n, from, target) => {
                 if let Some(version) = self.fetch(n, from, bug) {
-                    self.owner(n).start(Task::Rebuild { version, target });
+                    self.owner(n).start(Resync::Rebuild { version, target });
                 }
             }
             Action::Reboot(r, keeps_all) => {
@@ -428,52 +428,52 @@ impl State {
                 owner.reset_answers();
                 true
             }
-            Phase::Serving => self.advance_task(n, bug),
+            Phase::Serving => self.advance_resync(n, bug),
         }
     }
 
-    fn advance_task(&mut self, n: usize, bug: Option<Bug>) -> bool {
+    fn advance_resync(&mut self, n: usize, bug: Option<Bug>) -> bool {
         let owner = self.owner(n);
         let alone = owner.alone();
         let all = owner.all_answered(bug);
-        match owner.task {
+        match owner.resync {
             // Only one replica is left, so the write has to be flushed before it is acknowledged. Send it again, with a flush.
-            Task::Write {
+            Resync::Write {
                 version,
                 began,
                 flush: false,
             } if alone && bug != Some(Bug::LastCopyUnflushed) => {
-                owner.start(Task::Write {
+                owner.start(Resync::Write {
                     version,
                     began,
                     flush: true,
                 });
                 true
             }
-            Task::Write {
+            Resync::Write {
                 version,
                 flush,
                 began,
             } if all => {
                 owner.unflushed = !flush;
-                owner.start(Task::Idle);
+                owner.start(Resync::Idle);
                 self.acknowledge(n, version, began, alone);
                 true
             }
-            Task::Flush { covers } if all => {
+            Resync::Flush { covers } if all => {
                 owner.unflushed = false;
-                owner.start(Task::Idle);
+                owner.start(Resync::Idle);
                 self.register.flushed(covers);
                 true
             }
-            Task::Confirm { .. } if all => {
+            Resync::Confirm { .. } if all => {
                 self.see(Event::ReadConfirmed);
                 self.read_done(n);
                 true
             }
-            Task::Rebuild { target, .. } if owner.views[target].answered => {
+            Resync::Rebuild { target, .. } if owner.views[target].answered => {
                 owner.views[target].link = Link::Good;
-                owner.start(Task::Idle);
+                owner.start(Resync::Idle);
                 true
             }
             _ => false,
@@ -514,11 +514,11 @@ impl State {
 
     fn read_done(&mut self, n: usize) {
         let owner = self.owner(n);
-        let Task::Confirm { value, began, .. } = owner.task else {
+        let Resync::Confirm { value, began, .. } = owner.resync else {
             return;
         };
         let generation = owner.generation;
-        owner.start(Task::Idle);
+        owner.start(Resync::Idle);
         let verdict = self.register.read(value, generation, began);
         self.judge(verdict);
     }

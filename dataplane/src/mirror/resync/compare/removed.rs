@@ -5,16 +5,16 @@
 //! write goes to the newest record of its extent, and a journal keeps the order. So a replica that lacks a record, and has a later
 //! version beneath it, has removed it, or it was never durable there.
 //!
-//! Epochs are made equal newest first. So when in-sync replicas differ in such a record, the task first *surveys* the lower epochs.
+//! Epochs are made equal newest first. So when in-sync replicas differ in such a record, the resync first *surveys* the lower epochs.
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
 use crate::mirror::parts::chunk::replicas_in;
-use crate::mirror::parts::index::TaskId;
-use crate::mirror::parts::task::{Survey, Task};
+use crate::mirror::parts::index::ResyncId;
+use crate::mirror::parts::resync::{Resync, Survey};
 use crate::mirror::{Effect, Mirror};
 use crate::replica::ExtentDigest;
 
-impl Task {
+impl Resync {
     /// The in-sync members that certainly have no record of an extent in the present epoch.
     fn without_record(&self, extent_no: usize) -> impl Iterator<Item = u8> {
         let sound = self.in_sync & !self.suspect & !self.given_up;
@@ -29,70 +29,71 @@ impl Task {
 }
 
 impl Mirror {
-    /// Begins or continues a survey with the digests that have arrived. Returns whether the task waits for further ones.
-    pub(super) fn survey_beneath(&mut self, task_id: TaskId, out: &mut Vec<Effect>) -> bool {
+    /// Begins or continues a survey with the digests that have arrived. Returns whether the resync waits for further ones.
+    pub(super) fn survey_beneath(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) -> bool {
         let history = &self.config.history;
-        let task = &mut self.tasks[task_id];
-        if task.survey.is_running {
-            for replica in replicas_in(task.in_sync) {
+        let resync = &mut self.resyncs[resync_id];
+        if resync.survey.is_running {
+            for replica in replicas_in(resync.in_sync) {
                 for extent_no in 0..EXTENTS_PER_REGION {
-                    let version = task.digest(replica, extent_no).image.version;
-                    let newest = &mut task.survey.newest[extent_no][usize::from(replica)];
+                    let version = resync.digest(replica, extent_no).image.version;
+                    let newest = &mut resync.survey.newest[extent_no][usize::from(replica)];
                     *newest = version.max(*newest);
                 }
             }
-            if task.epoch == Version::ZERO {
-                (task.next_epoch, task.survey.is_running) = (task.survey.epoch, false);
+            if resync.epoch == Version::ZERO {
+                (resync.next_epoch, resync.survey.is_running) = (resync.survey.epoch, false);
             }
         } else {
             // No write goes beneath the present epoch, except those that a volume with a code makes in place.
-            let is_lowest = task.epoch == self.epoch && (self.epoch != Version(1) || history.has_base);
+            let is_lowest = resync.epoch == self.epoch && (self.epoch != Version(1) || history.has_base);
             let differs = |extent_no| {
-                task.version_of(extent_no) != Version::ZERO && task.without_record(extent_no).next().is_some()
+                resync.version_of(extent_no) != Version::ZERO
+                    && resync.without_record(extent_no).next().is_some()
             };
-            if [Version::ZERO, task.survey.epoch].contains(&task.epoch)
+            if [Version::ZERO, resync.survey.epoch].contains(&resync.epoch)
                 || is_lowest
                 || !(0..EXTENTS_PER_REGION).any(differs)
             {
                 return false;
             }
-            task.survey = Survey {
-                epoch: task.epoch,
+            resync.survey = Survey {
+                epoch: resync.epoch,
                 is_running: true,
                 newest: vec![Default::default(); EXTENTS_PER_REGION],
             };
         }
-        self.begin_epoch(task_id, out);
+        self.begin_epoch(resync_id, out);
         true
     }
 
-    /// Hides from a task's plans the records that an in-sync replica has removed. They go with the task's leftovers.
-    pub(super) fn defer_removed(&mut self, task_id: TaskId) {
-        let task = &self.tasks[task_id];
-        if task.epoch == Version::ZERO || task.epoch != task.survey.epoch {
+    /// Hides from a resync's plans the records that an in-sync replica has removed. They go with the resync's leftovers.
+    pub(super) fn defer_removed(&mut self, resync_id: ResyncId) {
+        let resync = &self.resyncs[resync_id];
+        if resync.epoch == Version::ZERO || resync.epoch != resync.survey.epoch {
             return;
         }
-        let place = (task.chunk, task.region);
+        let place = (resync.chunk, resync.region);
         for extent_no in 0..EXTENTS_PER_REGION {
-            let task = &mut self.tasks[task_id];
-            let version = task.version_of(extent_no);
-            let is_later = |replica: u8| task.survey.newest[extent_no][usize::from(replica)] > version;
-            if version == Version::ZERO || !task.without_record(extent_no).any(is_later) {
+            let resync = &mut self.resyncs[resync_id];
+            let version = resync.version_of(extent_no);
+            let is_later = |replica: u8| resync.survey.newest[extent_no][usize::from(replica)] > version;
+            if version == Version::ZERO || !resync.without_record(extent_no).any(is_later) {
                 continue;
             }
-            for replica in replicas_in(task.in_sync) {
-                let digest = task.digests[usize::from(replica)]
+            for replica in replicas_in(resync.in_sync) {
+                let digest = resync.digests[usize::from(replica)]
                     .as_mut()
                     .expect("every member has answered");
-                let leftover = (task.epoch, replica, extent_no as u8);
+                let leftover = (resync.epoch, replica, extent_no as u8);
                 if std::mem::take(&mut digest[extent_no]).image.version != Version::ZERO
-                    && !task.leftovers.contains(&leftover)
+                    && !resync.leftovers.contains(&leftover)
                 {
-                    task.leftovers.push(leftover);
+                    resync.leftovers.push(leftover);
                 }
             }
             // The removal has to be durable before the replicas count as equal.
-            task.installed = true;
+            resync.installed = true;
             self.unsettle(place.0, place.1);
         }
     }

@@ -1,4 +1,4 @@
-//! The state of a task that makes the replicas of one region equal (`sync`).
+//! The state of a resync, which makes the replicas of one region equal (`sync`).
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub(crate) const UNREADABLE_MS: u64 = 20_000;
 /// Most rounds of digests for one epoch of a region. Needing more indicates a persistent fault, and the resync is postponed.
 pub(crate) const PASSES_MAX: u8 = 6;
 
-/// What lies beneath an epoch of a task's region: see `compare::removed`.
+/// What lies beneath an epoch of a resync's region: see `compare::removed`.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// That epoch, or zero.
@@ -57,23 +57,23 @@ pub(crate) enum Stage {
     Ending,
 }
 
-/// Why a task was started.
+/// Why a resync was started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Work {
     /// To settle, verify or compare its region.
     #[default]
-    Resync,
+    Check,
     /// To copy it to a rebuilding replica.
     Rebuild,
-    /// To find the empty regions of its chunk, which a rebuilding replica does not need. The task locks nothing.
+    /// To find the empty regions of its chunk, which a rebuilding replica does not need. The resync locks nothing.
     Map,
-    /// The same for equal regions, from the task's on.
+    /// The same for equal regions, from the resync's on.
     Summary,
     /// To free the records that are not needed any more.
     Sweep(Visit),
     /// To sweep it, and then visit its stripes (`coding`).
     Code(Errand),
-    /// To hash it. The task changes nothing.
+    /// To hash it. The resync changes nothing.
     Hash,
     /// To compare its bytes in the pass of `verify`.
     Verify,
@@ -103,7 +103,7 @@ impl From<Urge> for Errand {
 impl Work {
     /// Whether it needs an [`Allowance`](crate::mirror::Allowance).
     pub(crate) fn is_paced(self) -> bool {
-        !matches!(self, Work::Resync | Work::Map)
+        !matches!(self, Work::Check | Work::Map)
     }
 
     /// Whether it is about a chunk, and not about one region.
@@ -123,7 +123,7 @@ impl Work {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Task {
+pub(crate) struct Resync {
     pub(crate) stage: Stage,
     pub(crate) work: Work,
     pub(crate) chunk: ChunkNo,
@@ -148,10 +148,10 @@ pub(crate) struct Task {
     pub(crate) verify: bool,
     /// The bytes of all extents are compared, not only of those in doubt.
     pub(crate) is_thorough: bool,
-    /// The last version before the task began. Higher ones were given by it.
+    /// The last version before the resync began. Higher ones were given by it.
     pub(crate) version_before: Version,
     pub(crate) bytes: Comparison,
-    /// The corrections for the region. They go back to the mirror if the task fails.
+    /// The corrections for the region. They go back to the mirror if the resync fails.
     pub(crate) corrections: Vec<Correction>,
     /// The indexes of those that were still for the bytes that the replicas had.
     pub(crate) corrected: BTreeSet<usize>,
@@ -195,7 +195,7 @@ pub(crate) struct Task {
     pub(crate) diverged: u16,
     /// Most blocks that all members take in such a merge.
     pub(crate) merge_max: u8,
-    /// The task has sent one.
+    /// The resync has sent one.
     pub(crate) has_merged: bool,
     /// A record above epoch zero has no data.
     pub(crate) has_zeros: bool,
@@ -219,19 +219,19 @@ pub(crate) struct Task {
 /// The comparison of the bytes of one epoch. Bit `e` of a mask stands for extent `e` of the region.
 #[derive(Debug, Default)]
 pub(crate) struct Comparison {
-    /// For each extent, the rebuilding members to which the task has copied all of it.
+    /// For each extent, the rebuilding members to which the resync has copied all of it.
     pub(crate) copied: [u8; EXTENTS_PER_REGION],
     /// Extents that were compared.
     pub(crate) done: u16,
     /// Of these, the extents that have a divergence.
     pub(crate) diverged: u16,
-    /// What is being read: extent and replica, by the place in the task's memory.
+    /// What is being read: extent and replica, by the place in the resync's memory.
     pub(crate) reads: Vec<(u8, u8)>,
     /// The blocks that a correction replaces: extent, block, and the index of the correction.
     pub(crate) corrected: Vec<(usize, usize, usize)>,
 }
 
-impl Task {
+impl Resync {
     /// The index in its chunk of an extent of the region.
     pub(crate) fn extent(&self, extent_no: usize) -> u16 {
         u16::from(self.region) * EXTENTS_PER_REGION as u16 + extent_no as u16
@@ -253,7 +253,7 @@ impl Task {
         View::Epoch(self.epoch)
     }
 
-    /// Whether the task is resyncing a region, as opposed to being free or waiting for abandoned requests.
+    /// Whether the resync works on a region, as opposed to being free or waiting for abandoned requests.
     pub(crate) fn works(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Ending)
     }
@@ -274,12 +274,12 @@ impl Task {
         self.given_up != 0 || self.has_upper || oldest.any(|extent| extent.image.version != Version::ZERO)
     }
 
-    /// Fails the task if `on` is true for its chunk. The region is resynced again.
+    /// Fails the resync if `on` is true for its chunk. The region is resynced again.
     pub(crate) fn fail_on(&mut self, on: impl Fn(ChunkNo) -> bool) {
         self.failed |= self.works() && on(self.chunk);
     }
 
-    /// Takes memory for a region, unless the task has it. Returns false if there is none.
+    /// Takes memory for a region, unless the resync has it. Returns false if there is none.
     pub(crate) fn take_memory(&mut self) -> bool {
         if self.memory.is_none() {
             self.memory = Arena::new(EXTENTS_PER_REGION * BLOCKS_PER_EXTENT).ok();
