@@ -1,6 +1,6 @@
 //! Where the columns of a coded volume are. The control state and the owner use the same table, each with its own type for disks.
 //!
-//! A column has one *home*, or a whole one and its successor. Each band has [`COLUMNS_MAX`] numbers, and the scheme of its homes.
+//! A column has one *location*, or a whole one and its successor. Each band has [`COLUMNS_MAX`] numbers, and the scheme of its locations.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ use crate::replica::ChunkRef;
 /// The state of a column on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum HomeState {
+pub enum LocationState {
     /// The owner has to create it. Its group has no stripe yet.
     New,
     /// It has its part of every stripe.
@@ -26,21 +26,21 @@ pub enum HomeState {
 /// A column on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Home<D = DiskUuid> {
+pub struct Location<D = DiskUuid> {
     /// The disk.
     pub disk: D,
     /// The scheme of its band.
     pub scheme: Scheme,
     /// Its state.
-    pub state: HomeState,
+    pub state: LocationState,
     /// The volume's configuration number when it was given to the disk.
     pub incarnation: u32,
 }
 
-impl<D> Home<D> {
+impl<D> Location<D> {
     /// Whether it has its part of every stripe.
     pub fn is_whole(&self) -> bool {
-        self.state == HomeState::Whole
+        self.state == LocationState::Whole
     }
 
     /// What the disk calls it, as the column with this number.
@@ -56,24 +56,26 @@ impl<D> Home<D> {
     }
 }
 
-/// The homes of each column of a volume.
-pub type Columns<D = DiskUuid> = Placement<Home<D>>;
+/// The locations of each column of a volume.
+pub type Columns<D = DiskUuid> = Placement<Location<D>>;
 
 impl<D> Columns<D> {
-    /// The homes of a column.
-    pub fn homes(&self, column: u32) -> &[Home<D>] {
+    /// The locations of a column.
+    pub fn locations(&self, column: u32) -> &[Location<D>] {
         self.get(column as usize).unwrap_or_default()
     }
 
-    /// The home from which a column is read.
-    pub fn whole(&self, column: u32) -> Option<&Home<D>> {
-        self.homes(column).first().filter(|home| home.is_whole())
+    /// The location from which a column is read.
+    pub fn whole(&self, column: u32) -> Option<&Location<D>> {
+        self.locations(column)
+            .first()
+            .filter(|location| location.is_whole())
     }
 
-    /// Each different home, and the number of columns that have it.
-    pub fn all_homes(&self) -> impl Iterator<Item = (&Home<D>, u32)> + Clone {
+    /// Each different location, and the number of columns that have it.
+    pub fn all_locations(&self) -> impl Iterator<Item = (&Location<D>, u32)> + Clone {
         self.lists()
-            .flat_map(|(homes, count)| homes.iter().map(move |home| (home, count)))
+            .flat_map(|(locations, count)| locations.iter().map(move |location| (location, count)))
     }
 
     /// The number of bands in the table.
@@ -83,26 +85,27 @@ impl<D> Columns<D> {
 
     /// The scheme of a band that has columns.
     pub fn scheme(&self, band: u32) -> Option<Scheme> {
-        (0..COLUMNS_MAX as u32).find_map(|n| Some(self.homes(band * COLUMNS_MAX as u32 + n).first()?.scheme))
+        (0..COLUMNS_MAX as u32)
+            .find_map(|n| Some(self.locations(band * COLUMNS_MAX as u32 + n).first()?.scheme))
     }
 
-    /// The group beneath a chunk, if it has any home.
+    /// The group beneath a chunk, if it has any location.
     pub fn group(&self, chunk: u32) -> Option<Group> {
         let group = self.scheme(chunk / BAND)?.group(chunk);
         self.of_group(group).next().map(|_| group)
     }
 
-    /// The group of a column that has a home.
+    /// The group of a column that has a location.
     pub fn group_of_column(&self, column: u32) -> Option<Group> {
         let mut groups = self
-            .homes(column)
+            .locations(column)
             .first()?
             .scheme
             .groups(column / COLUMNS_MAX as u32);
         groups.find(|group| group.columns().contains(&column))
     }
 
-    /// All groups that have any home.
+    /// All groups that have any location.
     pub fn groups(&self) -> impl Iterator<Item = Group> {
         let groups = (0..self.bands()).filter_map(|band| Some(self.scheme(band)?.groups(band)));
         groups
@@ -110,27 +113,28 @@ impl<D> Columns<D> {
             .filter(|&group| self.of_group(group).next().is_some())
     }
 
-    /// The homes of a group, each with the index of its column there.
-    pub fn of_group(&self, group: Group) -> impl Iterator<Item = (usize, &Home<D>)> + Clone {
+    /// The locations of a group, each with the index of its column there.
+    pub fn of_group(&self, group: Group) -> impl Iterator<Item = (usize, &Location<D>)> + Clone {
         (group.columns().enumerate())
-            .flat_map(|(n, column)| self.homes(column).iter().map(move |home| (n, home)))
+            .flat_map(|(n, column)| self.locations(column).iter().map(move |location| (n, location)))
     }
 
     /// The columns of a group that are whole on a disk for which `is` holds.
     pub fn whole_on(&self, group: Group, is: impl Fn(&D) -> bool) -> ColumnMask {
         those(group.scheme.mask(), |n| {
             self.whole(group.first + n as u32)
-                .is_some_and(|home| is(&home.disk))
+                .is_some_and(|location| is(&location.disk))
         })
     }
 
     /// Whether a group cannot have a stripe yet.
     pub fn is_new(&self, group: Group) -> bool {
-        self.of_group(group).any(|(_, home)| home.state == HomeState::New)
+        self.of_group(group)
+            .any(|(_, location)| location.state == LocationState::New)
     }
 
     /// Whether all columns of a group are whole, and none moves.
     pub fn is_settled(&self, group: Group) -> bool {
-        (group.columns()).all(|column| matches!(self.homes(column), [home] if home.is_whole()))
+        (group.columns()).all(|column| matches!(self.locations(column), [location] if location.is_whole()))
     }
 }

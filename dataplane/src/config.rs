@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::code::Scheme;
-use crate::columns::{Columns, HomeState};
+use crate::columns::{Columns, LocationState};
 use crate::geometry::Geometry;
 use crate::history::{Epochs, History};
 use crate::ids::{BootId, DiskUuid, Generation, LayerId, PowerId, VolumeId};
@@ -113,7 +113,7 @@ pub struct Code {
     pub scheme: Option<Scheme>,
     /// A region is cold once it was not written for so long.
     pub cold_ms: u64,
-    /// The homes of each column.
+    /// The locations of each column.
     pub columns: Columns,
 }
 
@@ -130,7 +130,7 @@ pub struct Base {
     pub shown: u32,
     /// Its configuration number.
     pub config: u32,
-    /// The homes of each column.
+    /// The locations of each column.
     pub columns: Columns,
     /// The replicas of each chunk.
     pub chunks: Placement<Replica>,
@@ -187,9 +187,9 @@ pub enum Change {
         /// The value of [`History::unswept`] when the sweep began.
         number: u32,
     },
-    /// New states of columns. `Whole` and `Refused` are for the home that was being built, `Unbuilt` for a whole one that is gone
+    /// New states of columns. `Whole` and `Refused` are for the location that was being built, `Unbuilt` for a whole one that is gone
     /// from its disk.
-    Columns(Vec<(u32, HomeState)>),
+    Columns(Vec<(u32, LocationState)>),
     /// The mirror durably hides all stripes of these bands, so their columns can go.
     Lifted(Vec<u32>),
 }

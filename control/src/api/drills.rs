@@ -189,7 +189,7 @@ pub(super) async fn drill_placement(
     let homes = |group: Group| {
         group
             .columns()
-            .filter_map(|column| Some(volume.columns.homes(column).first()?.disk.to_string()))
+            .filter_map(|column| Some(volume.columns.locations(column).first()?.disk.to_string()))
             .collect()
     };
     Ok(Json(chunks.chain(volume.columns.groups().map(homes)).collect()))

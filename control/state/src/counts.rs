@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use unibody_dataplane::columns::HomeState;
+use unibody_dataplane::columns::LocationState;
 use unibody_dataplane::placement::Placement;
 
 use super::rows::Row;
@@ -202,7 +202,7 @@ impl Row for Arc<Volume> {
                         };
                         add(&mut load.columns, true);
                         add(&mut load.columns_leaving, home.is_whole() && homes.len() > 1);
-                        add(&mut load.columns_arriving, home.state == HomeState::Unbuilt);
+                        add(&mut load.columns_arriving, home.state == LocationState::Unbuilt);
                     });
                 }
             }

@@ -249,7 +249,7 @@ pub(crate) mod proposal {
         StartRebuild {},
         Missing {},
         /// The chunks are columns, each with its state here. It has no disk.
-        Columns(Vec<unibody_dataplane::columns::HomeState>),
+        Columns(Vec<unibody_dataplane::columns::LocationState>),
         /// The chunks are bands. It has no disk.
         Lifted {},
         /// It has no disk and no chunks.

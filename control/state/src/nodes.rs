@@ -253,7 +253,7 @@ impl State {
         for (name, volume) in &self.volumes {
             if let Some(disk) = volume
                 .columns
-                .all_homes()
+                .all_locations()
                 .map(|(home, _)| home.disk)
                 .find(uses_node_domain)
                 && !State::would_be_spread(volume, after)

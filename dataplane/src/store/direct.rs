@@ -13,7 +13,7 @@ use crate::replica::{Crcs, Header, Span, View};
 
 /// Where the blocks of a read are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Location {
+pub struct ReadTarget {
     /// Their first byte on the device.
     pub offset: u64,
     /// The version of their record.
@@ -24,7 +24,7 @@ pub struct Location {
 #[derive(Clone, Copy, Debug)]
 pub struct Located {
     /// Where they are.
-    pub location: Location,
+    pub target: ReadTarget,
     /// The blocks that have CRC-32U, counted from the first of the read.
     pub crc_u: BlockMask,
     crcs: Crcs,
@@ -70,7 +70,7 @@ impl Store {
             epoch,
         )?;
         (span.mask() & !record.image.valid == 0).then(|| Located {
-            location: Location {
+            target: ReadTarget {
                 offset: self.layout.block_at(slot, span.first),
                 version: record.image.version,
             },

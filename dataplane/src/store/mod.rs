@@ -14,7 +14,7 @@
 //! * A record page is written to its place only after the journal entries for it are durable; journal blocks are
 //!   overwritten only after the pages or the log have them durably, and were read back.
 //! * After the first failed write or flush, the store executes no more requests in this boot.
-//! * Space in a thin file is allocated before it is written. If allocation finds no space, the write is refused and the
+//! * Space in a thin file is allocated before it is written. If altarget finds no space, the write is refused and the
 //!   disk stays in service.
 //!
 //! Deliberately absent: retrying a failed write, reading ahead, any policy of replication.
@@ -87,7 +87,7 @@ use carry::Carry;
 pub use check::{CheckReport, Finding, Verdict, check};
 use checkpoint::Checkpoint;
 use codec::{ChunkState, Seed};
-pub use direct::{Located, Location};
+pub use direct::{Located, ReadTarget};
 pub(crate) use entries::RECORDS_PER_JOURNAL_BLOCK;
 use first_writes::FirstWrites;
 use flush::Flusher;

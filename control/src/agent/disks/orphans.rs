@@ -43,7 +43,7 @@ impl Disks {
                     let homes = columns.iter().filter_map(|&column| {
                         let home = before
                             .columns
-                            .homes(column)
+                            .locations(column)
                             .iter()
                             .find(|home| home.disk.0 == uuid)?;
                         Some(home.chunk_ref(VolumeId(before.id), column))

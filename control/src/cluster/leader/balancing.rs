@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use unibody_dataplane::columns::{Home, HomeState};
+use unibody_dataplane::columns::{Location, LocationState};
 use unibody_dataplane::ids::CHUNK;
 use unibody_state::planner::{NodeHealth, ObservedState, Placer, balance, classes, columns, homes};
 use unibody_state::{Command, Disk, Replica, ReplicaState, State};
@@ -89,7 +89,7 @@ fn is_healing(state: &State, observed: &ObservedState) -> bool {
     let is_rebuilt =
         |slot: &Replica| slot.state == ReplicaState::Rebuilding && observed.online.contains(&slot.disk);
     let is_built =
-        |home: &Home<Disk>| home.state == HomeState::Unbuilt && observed.online.contains(&home.disk);
+        |home: &Location<Disk>| home.state == LocationState::Unbuilt && observed.online.contains(&home.disk);
     state.volumes.values().any(|volume| {
         let heals = |slots: &[Replica]| {
             let in_sync = slots.iter().filter(|slot| slot.state == ReplicaState::InSync);

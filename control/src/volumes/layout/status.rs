@@ -31,7 +31,7 @@ pub(crate) fn coded_status(coding: &CodingStatus, copies: u32) -> CodedStatus {
 
 /// Adds the layout of a volume to its status, unless it has none.
 pub(crate) fn describe(state: &State, volume: &Volume, status: &mut VolumeStatus) {
-    let (layout, homes) = (&*volume.layout, volume.columns.all_homes());
+    let (layout, homes) = (&*volume.layout, volume.columns.all_locations());
     if *layout == Layout::default() && volume.columns.is_empty() {
         return;
     }

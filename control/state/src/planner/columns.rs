@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibody_dataplane::code::{Group, Scheme};
-use unibody_dataplane::columns::{Home, HomeState};
+use unibody_dataplane::columns::{Location, LocationState};
 use unibody_dataplane::ids::DiskUuid;
 
 use super::ObservedState;
@@ -46,7 +46,7 @@ impl Candidate<'_> {
     }
 }
 
-/// The disks that can get columns, and the homes that were chosen so far.
+/// The disks that can get columns, and the locations that were chosen so far.
 pub struct ColumnPlacer<'a> {
     state: &'a State,
     observed: &'a ObservedState,
@@ -105,9 +105,9 @@ impl<'a> ColumnPlacer<'a> {
         ColumnPlacer { limit, ..self }
     }
 
-    /// The commands for the homes that were chosen.
+    /// The commands for the locations that were chosen.
     pub fn commands(self) -> Vec<Command> {
-        let command = |((name, scheme), homes): ((&String, _), _)| {
+        let command = |((name, scheme), locations): ((&String, _), _)| {
             let volume = Named {
                 name: name.clone(),
                 id: self.state.volumes[name].id,
@@ -115,7 +115,7 @@ impl<'a> ColumnPlacer<'a> {
             Command::Layout(LayoutCommand::Place {
                 volume,
                 scheme,
-                homes,
+                homes: locations,
             })
         };
         self.placed.into_iter().map(command).collect()
@@ -134,11 +134,11 @@ impl<'a> ColumnPlacer<'a> {
             .columns
             .of_group(group)
             .filter(|&(n, _)| group.first + n as u32 != column);
-        let taken = others.map(|(_, home)| self.state.domain_of(home.disk));
+        let taken = others.map(|(_, location)| self.state.domain_of(location.disk));
         let taken: Vec<_> = taken
             .chain(chosen.iter().map(|&(_, at)| self.disks[at].domain))
             .collect();
-        let whole = volume.columns.whole(column).map(|home| home.disk);
+        let whole = volume.columns.whole(column).map(|location| location.disk);
         let usable = self.disks.iter().enumerate().filter(|(_, to)| {
             to.entries > 0 && Some(to.disk) != whole && !taken.contains(&to.domain) && fits(to)
         });
@@ -148,7 +148,7 @@ impl<'a> ColumnPlacer<'a> {
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15);
             (mixed ^ mixed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         };
-        let is_repair = !volume.columns.homes(column).is_empty()
+        let is_repair = !volume.columns.locations(column).is_empty()
             && !volume.columns.is_new(group)
             && whole.is_none_or(|disk| !self.observed.online.contains(&disk));
         let fill = |to: &Candidate<'_>| (u128::from(to.columns) << 40) / to.mib;
@@ -168,21 +168,22 @@ impl<'a> ColumnPlacer<'a> {
         self.count += 1;
     }
 
-    /// Gives homes to the columns of a volume that have none, or have their last one on a disk that `has_to_go`. Another class is
-    /// better than none, except for a new group. Returns the number of columns that need a home, and have found none.
+    /// Gives locations to the columns of a volume that have none, or have their last one on a disk that `has_to_go`. Another class is
+    /// better than none, except for a new group. Returns the number of columns that need a location, and have found none.
     pub fn house(&mut self, name: &'a String, has_to_go: impl Fn(Disk) -> bool) -> usize {
         let (volume, online) = (&*self.state.volumes[name], &self.observed.online);
-        let (columns, mut homeless) = (&volume.columns, 0);
-        let is_bad = |home: &Home<Disk>| home.state == HomeState::Refused || has_to_go(home.disk);
+        let (columns, mut unplaced) = (&volume.columns, 0);
+        let is_bad =
+            |location: &Location<Disk>| location.state == LocationState::Refused || has_to_go(location.disk);
         let wanted = volume.layout.code.map_or(0, |scheme| {
             (volume.chunks.len() as u32).div_ceil(scheme.data()) * scheme.width()
         });
         let lasts = || {
             columns
                 .lists()
-                .filter_map(|(homes, count)| Some((homes.last()?, count)))
+                .filter_map(|(locations, count)| Some((locations.last()?, count)))
         };
-        if lasts().all(|(home, _)| !is_bad(home) && Some(home.scheme) == volume.layout.code)
+        if lasts().all(|(location, _)| !is_bad(location) && Some(location.scheme) == volume.layout.code)
             && lasts().map(|(_, count)| count).sum::<u32>() == wanted
         {
             return 0;
@@ -200,25 +201,25 @@ impl<'a> ColumnPlacer<'a> {
             let (is_new, mut chosen) = (is_empty || columns.is_new(group), Vec::new());
             let needy: Vec<_> = group
                 .columns()
-                .filter(|&column| columns.homes(column).last().is_none_or(is_bad))
+                .filter(|&column| columns.locations(column).last().is_none_or(is_bad))
                 .collect();
             for &column in &needy {
-                // Cancel the move of a column whose whole home is usable, since its group is not coded during a move.
-                if let Some(home) = columns.whole(column).filter(|home| !is_bad(home)) {
+                // Cancel the move of a column whose whole location is usable, since its group is not coded during a move.
+                if let Some(location) = columns.whole(column).filter(|location| !is_bad(location)) {
                     self.placed
                         .entry((name, group.scheme))
                         .or_default()
-                        .push((column, home.disk.0));
+                        .push((column, location.disk.0));
                     continue;
                 }
                 let beside = columns
-                    .homes(column)
+                    .locations(column)
                     .first()
-                    .or(columns.of_group(group).next().map(|(_, home)| home));
+                    .or(columns.of_group(group).next().map(|(_, location)| location));
                 let class = volume
                     .layout
                     .stripes_class()
-                    .or(beside.map(|home| self.state.class_of(home.disk)))
+                    .or(beside.map(|location| self.state.class_of(location.disk)))
                     .or(of_mirrors);
                 let best = |class: Option<&str>| {
                     let fits = |to: &Candidate<'_>| {
@@ -239,7 +240,7 @@ impl<'a> ColumnPlacer<'a> {
                     .filter(|_| can_build)
                 {
                     Some(at) => chosen.push((column, at)),
-                    None => homeless += 1,
+                    None => unplaced += 1,
                 }
             }
             if !is_empty || chosen.len() == needy.len() {
@@ -248,7 +249,7 @@ impl<'a> ColumnPlacer<'a> {
                     .for_each(|choice| self.put(name, group, choice, is_new));
             }
         }
-        homeless
+        unplaced
     }
 
     /// Moves columns of a volume to their class, and from fuller disks to emptier ones.
@@ -261,7 +262,11 @@ impl<'a> ColumnPlacer<'a> {
             .iter()
             .filter(|from| is_misplaced(from.disk) || self.disks.iter().any(|to| from.sheds_to(to)));
         let sources: BTreeSet<_> = sources.map(|from| from.disk).collect();
-        if volume.owner.is_none() || columns.all_homes().all(|(home, _)| !sources.contains(&home.disk)) {
+        if volume.owner.is_none()
+            || columns
+                .all_locations()
+                .all(|(location, _)| !sources.contains(&location.disk))
+        {
             return;
         }
         // Each command adds lists to the table, so a large volume moves in large batches.
@@ -275,13 +280,13 @@ impl<'a> ColumnPlacer<'a> {
             }
             let found = columns
                 .of_group(group)
-                .filter(|(_, home)| sources.contains(&home.disk))
-                .find_map(|(n, home)| {
+                .filter(|(_, location)| sources.contains(&location.disk))
+                .find_map(|(n, location)| {
                     let (from, column) = (
-                        self.disks.iter().position(|from| from.disk == home.disk)?,
+                        self.disks.iter().position(|from| from.disk == location.disk)?,
                         group.first + n as u32,
                     );
-                    let fits = |to: &Candidate<'_>| match is_misplaced(home.disk) {
+                    let fits = |to: &Candidate<'_>| match is_misplaced(location.disk) {
                         true => Some(to.class) == class && !to.is_full && to.room > 0,
                         false => self.disks[from].sheds_to(to),
                     };
@@ -302,7 +307,7 @@ fn coded(state: &State) -> impl Iterator<Item = &String> {
         .map(|(name, _)| name)
 }
 
-/// The homes that are needed: for new groups, and for columns on disks that are lost or removed.
+/// The locations that are needed: for new groups, and for columns on disks that are lost or removed.
 pub fn plan(state: &State, observed: &ObservedState) -> Vec<Command> {
     let mut placer = ColumnPlacer::new(state, observed);
     coded(state)
@@ -317,8 +322,8 @@ pub(super) fn take_back(state: &State, observed: &ObservedState) -> Vec<Command>
     }
     let mut placer = ColumnPlacer::new(state, observed);
     for name in coded(state) {
-        for (column, homes) in (0..).zip(state.volumes[name].columns.iter()) {
-            if let [whole, _] = homes
+        for (column, locations) in (0..).zip(state.volumes[name].columns.iter()) {
+            if let [whole, _] = locations
                 && observed.returned.contains(&whole.disk)
                 && state.usable(whole.disk.0).is_some()
                 && placer.count < PLACED_MAX
@@ -342,15 +347,15 @@ pub fn shifts(state: &State, observed: &ObservedState) -> Vec<Command> {
     placer.commands()
 }
 
-/// The numbers of columns that would find a new home if a disk were emptied, and of those that would not.
+/// The numbers of columns that would find a new location if a disk were emptied, and of those that would not.
 pub fn without(state: &State, observed: &ObservedState, disk: Disk) -> (usize, usize) {
     let mut placer = ColumnPlacer::new(state, observed).without_limit();
     let on_it = coded(state).filter(|name| {
         state.volumes[*name]
             .columns
-            .all_homes()
-            .any(|(home, _)| home.disk == disk)
+            .all_locations()
+            .any(|(location, _)| location.disk == disk)
     });
-    let homeless = on_it.map(|name| placer.house(name, |other| other == disk)).sum();
-    (placer.count, homeless)
+    let unplaced = on_it.map(|name| placer.house(name, |other| other == disk)).sum();
+    (placer.count, unplaced)
 }

@@ -70,13 +70,13 @@ fn exposed(state: &State, is_up: impl Fn(NodeId) -> bool) -> BTreeMap<&str, Vec<
         let domain_of = |disk| Some(state.nodes[&node(disk)?].domain.as_str());
         let domains: BTreeMap<_, _> = volume
             .columns
-            .all_homes()
+            .all_locations()
             .filter_map(|(home, _)| Some((home.disk, domain_of(home.disk)?)))
             .collect();
         // The groups need no look if each has all its columns, in distinct domains of nodes.
         let is_spread = volume
             .columns
-            .all_homes()
+            .all_locations()
             .all(|(home, _)| domains.get(&home.disk).copied() == state.domain_of(home.disk));
         for domain in BTreeSet::from_iter(domains.values().filter(|_| !is_spread || !volume.is_full())) {
             let mut groups = volume.groups_at_risk(

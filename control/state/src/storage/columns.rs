@@ -1,6 +1,6 @@
 //! The rules for the columns of coded volumes. Since format 16.
 //!
-//! * The columns of a group are in distinct failure domains. A successor may share one with the home that it replaces.
+//! * The columns of a group are in distinct failure domains. A successor may share one with the location that it replaces.
 //! * A whole column is dropped only for a whole successor, after its band was lifted, or because its data is gone: its disk has
 //!   lost it, is an older copy, or was given up by an operator.
 //! * A column that is built again gets a new incarnation, so that no clone reads it half built.
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use unibody_dataplane::code::{BAND, COLUMNS_MAX, Group, Scheme};
-use unibody_dataplane::columns::{Columns, Home, HomeState};
+use unibody_dataplane::columns::{Columns, Location, LocationState};
 use unibody_dataplane::ids::{ChunkKey, DiskUuid};
 use unibody_dataplane::planted::{self, Bug};
 
@@ -35,7 +35,10 @@ impl Volume {
     /// Whether any of its replicas or columns is on a disk that matches.
     pub fn is_on(&self, matches: impl Fn(Disk) -> bool) -> bool {
         self.has_replica(|slot| matches(slot.disk))
-            || self.columns.all_homes().any(|(home, _)| matches(home.disk))
+            || self
+                .columns
+                .all_locations()
+                .any(|(location, _)| matches(location.disk))
     }
 
     /// The groups that may have stripes, have a whole column on a disk that `fails`, and keep fewer than `spare` beyond the k that they
@@ -59,8 +62,8 @@ impl Volume {
     }
 
     fn clear_columns(&mut self, columns: impl IntoIterator<Item = u32>) {
-        self.columns.change(columns, |_, homes| homes.clear());
-        if self.columns.all_homes().next().is_none() {
+        self.columns.change(columns, |_, locations| locations.clear());
+        if self.columns.all_locations().next().is_none() {
             self.columns = Columns::default();
         }
     }
@@ -81,8 +84,8 @@ impl Volume {
     }
 
     /// Applies [`Change::Columns`](unibody_dataplane::config::Change::Columns). The configuration number was raised.
-    pub(crate) fn set_columns(&mut self, states: &[(u32, HomeState)]) {
-        let failed = states.iter().filter(|(_, state)| *state != HomeState::Whole);
+    pub(crate) fn set_columns(&mut self, states: &[(u32, LocationState)]) {
+        let failed = states.iter().filter(|(_, state)| *state != LocationState::Whole);
         let groups = failed.filter_map(|&(column, _)| self.columns.group_of_column(column));
         let new: Vec<_> = groups
             .filter(|&group| self.columns.is_new(group))
@@ -91,18 +94,24 @@ impl Volume {
         self.clear_columns(new);
         let incarnation = self.config;
         // A successor may have become whole by the same proposal that reports its predecessor gone.
-        for state in [HomeState::Unbuilt, HomeState::Refused, HomeState::Whole] {
+        for state in [
+            LocationState::Unbuilt,
+            LocationState::Refused,
+            LocationState::Whole,
+        ] {
             let columns = states
                 .iter()
                 .filter(|(_, new)| *new == state)
                 .map(|(column, _)| *column);
             self.columns
-                .change(columns, |_, homes| match (state, &mut homes[..]) {
-                    (HomeState::Unbuilt, [home]) => (home.state, home.incarnation) = (state, incarnation),
-                    (HomeState::Unbuilt, [_, successor]) => *homes = vec![*successor],
-                    (HomeState::Refused, [.., last]) if !last.is_whole() => last.state = state,
-                    (HomeState::Whole, [.., last]) if last.state != HomeState::Refused => {
-                        *homes = vec![Home { state, ..*last }]
+                .change(columns, |_, locations| match (state, &mut locations[..]) {
+                    (LocationState::Unbuilt, [location]) => {
+                        (location.state, location.incarnation) = (state, incarnation)
+                    }
+                    (LocationState::Unbuilt, [_, successor]) => *locations = vec![*successor],
+                    (LocationState::Refused, [.., last]) if !last.is_whole() => last.state = state,
+                    (LocationState::Whole, [.., last]) if last.state != LocationState::Refused => {
+                        *locations = vec![Location { state, ..*last }]
                     }
                     _ => {}
                 });
@@ -122,16 +131,16 @@ fn is_spread<'a>(columns: &Columns<Disk>, group: Group, domain_of: impl Fn(Disk)
     let mut users = BTreeMap::new();
     columns
         .of_group(group)
-        .all(|(n, home)| *users.entry(domain_of(home.disk)).or_insert(n) == n)
+        .all(|(n, location)| *users.entry(domain_of(location.disk)).or_insert(n) == n)
 }
 
 impl State {
-    /// Gives each column a successor, in place of any that it has. The disk of its whole home ends its move.
+    /// Gives each column a successor, in place of any that it has. The disk of its whole location ends its move.
     pub(crate) fn place_columns(
         &mut self,
         named: &Named,
         scheme: Scheme,
-        homes: &[(u32, DiskUuid)],
+        locations: &[(u32, DiskUuid)],
     ) -> Result<(), Refused> {
         let volume = self.named(named)?;
         let (old, incarnation) = (&volume.columns, volume.config + 1);
@@ -140,7 +149,7 @@ impl State {
             why: why.into(),
         };
         let mut placed = BTreeMap::new();
-        for &(column, disk) in homes {
+        for &(column, disk) in locations {
             let band = Some(column / NUMBERS).filter(|&band| band < volume.bands());
             let band = band.filter(|&band| old.scheme(band).or(volume.layout.code) == Some(scheme));
             let group = band.and_then(|band| {
@@ -149,7 +158,8 @@ impl State {
                     .find(|group| group.columns().contains(&column))
             });
             let group = group.ok_or_else(|| Refused::overtaken(&named.name))?;
-            if self.usable(disk).is_none() && old.whole(column).is_none_or(|home| home.disk.0 != disk) {
+            if self.usable(disk).is_none() && old.whole(column).is_none_or(|location| location.disk.0 != disk)
+            {
                 return Err(refused(
                     column,
                     "the new disk does not exist, was taken out or its node is being drained",
@@ -157,15 +167,15 @@ impl State {
             }
             let is_new = old.of_group(group).next().is_none() || old.is_new(group);
             let state = if is_new {
-                HomeState::New
+                LocationState::New
             } else {
-                HomeState::Unbuilt
+                LocationState::Unbuilt
             };
             placed.insert(
                 column,
                 (
                     group,
-                    Home {
+                    Location {
                         disk: Disk(disk),
                         scheme,
                         state,
@@ -176,20 +186,25 @@ impl State {
         }
         let mut new = old.clone();
         new.extend((old.len() as u32..volume.bands() * NUMBERS).map(|_| Vec::new()));
-        new.change(placed.keys().copied(), |column, homes| {
-            let (_, home) = placed[&column];
-            homes.retain(|old| {
+        new.change(placed.keys().copied(), |column, locations| {
+            let (_, location) = placed[&column];
+            locations.retain(|old| {
                 old.is_whole()
-                    && (home.state != HomeState::New || old.disk == home.disk)
+                    && (location.state != LocationState::New || old.disk == location.disk)
                     && !planted::on(Bug::ColumnDroppedEarly)
             });
-            homes.extend(homes.iter().all(|old| old.disk != home.disk).then_some(home));
+            locations.extend(
+                locations
+                    .iter()
+                    .all(|old| old.disk != location.disk)
+                    .then_some(location),
+            );
         });
         for (&column, &(group, _)) in &placed {
             if !is_spread(&new, group, |disk| self.domain_of(disk)) {
                 return Err(refused(column, "two columns would be in one failure domain"));
             }
-            if new.is_new(group) && group.columns().any(|column| new.homes(column).is_empty()) {
+            if new.is_new(group) && group.columns().any(|column| new.locations(column).is_empty()) {
                 return Err(refused(column, "a new group needs all its columns"));
             }
         }
@@ -200,8 +215,12 @@ impl State {
 
     /// Has the columns on a disk built again, because their data is gone or outdated. Groups for which `keeps` holds keep theirs.
     pub(crate) fn forget_columns(&mut self, disk: Disk, keeps: impl Fn(&Volume, Group) -> bool) {
-        let is_affected =
-            |volume: &Arc<Volume>| volume.columns.all_homes().any(|(home, _)| home.disk == disk);
+        let is_affected = |volume: &Arc<Volume>| {
+            volume
+                .columns
+                .all_locations()
+                .any(|(location, _)| location.disk == disk)
+        };
         self.volumes.change_each(is_affected, |volume| {
             let volume = Arc::make_mut(volume);
             let mut states = Vec::new();
@@ -209,14 +228,16 @@ impl State {
                 let on_disk = volume
                     .columns
                     .of_group(group)
-                    .filter(|(_, home)| home.disk == disk);
-                for (n, home) in on_disk.filter(|(_, home)| !home.is_whole() || !keeps(volume, group)) {
+                    .filter(|(_, location)| location.disk == disk);
+                for (n, location) in
+                    on_disk.filter(|(_, location)| !location.is_whole() || !keeps(volume, group))
+                {
                     states.push((
                         group.first + n as u32,
-                        if home.is_whole() {
-                            HomeState::Unbuilt
+                        if location.is_whole() {
+                            LocationState::Unbuilt
                         } else {
-                            HomeState::Refused
+                            LocationState::Refused
                         },
                     ));
                 }
@@ -236,7 +257,7 @@ impl State {
 
     /// The columns of a volume according to its disks, after the state was restored from a backup.
     ///
-    /// A band has the scheme of its newest built column, and a column the newest built home. A group is kept even with fewer than k
+    /// A band has the scheme of its newest built column, and a column the newest built location. A group is kept even with fewer than k
     /// columns: the others may be on disks that the backup does not know, and their data must not read as zeros.
     pub(crate) fn found_columns(&self, volume: &Volume, found: &[Found]) -> Columns<Disk> {
         let absent: BTreeSet<_> = self
@@ -248,33 +269,34 @@ impl State {
         let built = known.flat_map(|found| found.built_columns());
         let awaited = (0..volume.columns.len() as u32)
             .filter_map(|column| Some((column, *volume.columns.whole(column)?)));
-        let mut homes: Vec<_> = built
-            .chain(awaited.filter(|(_, home)| absent.contains(&home.disk)))
+        let mut locations: Vec<_> = built
+            .chain(awaited.filter(|(_, location)| absent.contains(&location.disk)))
             .collect();
-        homes.sort_by_key(|&(column, home)| (column / NUMBERS, !home.incarnation, column, home.disk));
+        locations.sort_by_key(|&(column, location)| {
+            (column / NUMBERS, !location.incarnation, column, location.disk)
+        });
         let mut lists = vec![
             Vec::new();
-            if homes.is_empty() {
+            if locations.is_empty() {
                 0
             } else {
                 (volume.bands() * NUMBERS) as usize
             }
         ];
-        for band in homes.chunk_by(|a, b| a.0 / NUMBERS == b.0 / NUMBERS) {
+        for band in locations.chunk_by(|a, b| a.0 / NUMBERS == b.0 / NUMBERS) {
             let (number, scheme) = (band[0].0 / NUMBERS, band[0].1.scheme);
             for group in volume.groups_of(number, scheme) {
                 let (mut chosen, mut domains) = (BTreeMap::new(), BTreeSet::new());
-                for (column, home) in band
-                    .iter()
-                    .filter(|(column, home)| home.scheme == scheme && group.columns().contains(column))
-                {
-                    if !chosen.contains_key(column) && domains.insert(self.domain_of(home.disk)) {
-                        chosen.insert(*column, *home);
+                for (column, location) in band.iter().filter(|(column, location)| {
+                    location.scheme == scheme && group.columns().contains(column)
+                }) {
+                    if !chosen.contains_key(column) && domains.insert(self.domain_of(location.disk)) {
+                        chosen.insert(*column, *location);
                     }
                 }
                 chosen
                     .into_iter()
-                    .for_each(|(column, home)| lists[column as usize].push(home));
+                    .for_each(|(column, location)| lists[column as usize].push(location));
             }
         }
         lists.into_iter().collect()
@@ -290,17 +312,22 @@ impl State {
         {
             return Err("an impossible number of columns");
         }
-        for (homes, column) in columns.iter().zip(0..).filter(|(homes, _)| !homes.is_empty()) {
+        for (locations, column) in columns
+            .iter()
+            .zip(0..)
+            .filter(|(locations, _)| !locations.is_empty())
+        {
             let is_move =
-                matches!(homes, [old, new] if old.is_whole() && !new.is_whole() && old.disk != new.disk);
-            let fits = |home: &Home<Disk>| {
-                Some(home.scheme) == columns.scheme(column / NUMBERS) && self.disks.contains_key(&home.disk)
+                matches!(locations, [old, new] if old.is_whole() && !new.is_whole() && old.disk != new.disk);
+            let fits = |location: &Location<Disk>| {
+                Some(location.scheme) == columns.scheme(column / NUMBERS)
+                    && self.disks.contains_key(&location.disk)
             };
-            if homes.len() > 1 && !is_move
-                || !homes.iter().all(fits)
+            if locations.len() > 1 && !is_move
+                || !locations.iter().all(fits)
                 || columns.group_of_column(column).is_none()
             {
-                return Err("a column has impossible homes");
+                return Err("a column has impossible locations");
             }
         }
         State::would_be_spread(volume, |disk| self.domain_of(disk))

@@ -54,7 +54,7 @@ impl State {
             Command::Layout(LayoutCommand::Place { volume, homes, .. }) => {
                 let old = &self.named(volume)?.columns;
                 let is_new = |&(column, disk): &(u32, DiskUuid)| {
-                    old.homes(column).iter().all(|home| home.disk.0 != disk)
+                    old.locations(column).iter().all(|home| home.disk.0 != disk)
                 };
                 self.first_excess(homes.iter().copied().filter(is_new))
             }

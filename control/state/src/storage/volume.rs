@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::columns::{Columns, Home, HomeState};
+use unibody_dataplane::columns::{Columns, Location, LocationState};
 use unibody_dataplane::config::{self, Code, VolumeConfig};
 use unibody_dataplane::geometry::Geometry;
 use unibody_dataplane::history::History;
@@ -215,12 +215,12 @@ impl Volume {
                         crate::COLD_AFTER
                     })),
                 columns: self.columns.map(
-                    |&Home {
+                    |&Location {
                          disk,
                          scheme,
                          state,
                          incarnation,
-                     }| Home {
+                     }| Location {
                         disk: disk.0,
                         scheme,
                         state,
@@ -256,7 +256,8 @@ impl Volume {
 
     /// Whether every chunk has at least as many in-sync replicas as the volume should have copies, and no column is missing.
     pub fn is_full(&self) -> bool {
-        let is_missing = |home: &Home<Disk>| matches!(home.state, HomeState::Unbuilt | HomeState::Refused);
+        let is_missing =
+            |home: &Location<Disk>| matches!(home.state, LocationState::Unbuilt | LocationState::Refused);
         !self
             .columns
             .lists()
@@ -311,11 +312,11 @@ impl Volume {
 
     /// Whether a replica of this volume that was found on a disk is assigned to that disk, or kept there.
     pub fn holds(&self, disk: DiskUuid, found: &ChunkRef) -> bool {
-        let is_its = |home: &Home<Disk>| {
+        let is_its = |home: &Location<Disk>| {
             (home.disk.0, home.scheme.layer()) == (disk, found.key.layer)
                 && home.incarnation <= found.incarnation
         };
-        if self.columns.homes(found.key.chunk).iter().any(is_its) {
+        if self.columns.locations(found.key.chunk).iter().any(is_its) {
             return true;
         }
         if self.old_copy(found.key.chunk, Disk(disk)) == Some(*found) {

@@ -9,7 +9,7 @@ use crate::mirror::parts::resync::Unreadable;
 use crate::mirror::parts::schedule::Compares;
 use crate::mirror::parts::set::ChunkSet;
 
-/// How far this owner has got with a home since its disk was sealed.
+/// How far this owner has got with a location since its disk was sealed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Progress {
     #[default]
@@ -84,9 +84,9 @@ pub(super) enum Trouble {
 /// A group. The masks are of its rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    /// For each column, of its whole home and of the other one.
+    /// For each column, of its whole location and of the other one.
     pub(super) progress: [[Progress; 2]; COLUMNS_MAX],
-    /// Grows when a home or its disk changes.
+    /// Grows when a location or its disk changes.
     pub(super) turn: u32,
     /// The rows in which a column has records. They are all rows with stripes once k whole columns were mapped.
     pub(super) striped: u64,
@@ -128,7 +128,7 @@ pub(super) struct Groups {
     /// Those with rows to mend, by cause. Comparisons have a pace of their own.
     pub(super) queues: [ChunkSet<u32>; Cause::Compare as usize],
     pub(super) compares: Compares<u32>,
-    /// Those with a home whose state has to be proposed.
+    /// Those with a location whose state has to be proposed.
     pub(super) changed: ChunkSet<u32>,
     /// Those that the sweep with this number waits for, and those that the hash pass waits for.
     pub(super) unswept: ChunkSet<u32>,
@@ -139,9 +139,9 @@ pub(super) struct Groups {
     /// Where the search for the next group to sweep begins.
     pub(super) next_to_sweep: u32,
     pub(super) unripe: super::ripen::Unripe,
-    /// Requests that create, map or close homes.
+    /// Requests that create, map or close locations.
     pub(super) asking: u32,
-    /// The groups with exactly k readable columns, those with fewer, the rows to build, and the columns without a home.
+    /// The groups with exactly k readable columns, those with fewer, the rows to build, and the columns without a location.
     pub(super) tally: [u32; 4],
 }
 

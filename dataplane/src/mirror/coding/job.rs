@@ -1,6 +1,6 @@
 //! The state of a job: the visit of a region, or the mend of a row.
 //!
-//! A job gets the digests of its row from the homes of the group. Then it works on a few stripes at a time, so that it needs
+//! A job gets the digests of its row from the locations of the group. Then it works on a few stripes at a time, so that it needs
 //! little memory and the reactor never computes for long. It sends a round of requests, and goes on when all are answered.
 
 use super::group::Cause;
@@ -15,7 +15,7 @@ use crate::stripe::{self, Plan, Record};
 /// Most stripes of a round.
 pub(super) const ROUND_MAX: usize = 4;
 
-/// A home that takes part in a job.
+/// A location that takes part in a job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
     pub(super) column: usize,

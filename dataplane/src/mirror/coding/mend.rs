@@ -91,9 +91,10 @@ impl Mirror {
             && let Some(first) = self.coding.groups.queues[cause as usize].next(from)
         {
             from = first + 1;
-            let homes = self.config.code.columns.of_group(self.group_at(first));
-            let resyncs = homes.map(|(_, home)| {
-                self.disks[usize::from(self.disks.known(home.disk))].resyncs[usize::from(!home.is_whole())]
+            let locations = self.config.code.columns.of_group(self.group_at(first));
+            let resyncs = locations.map(|(_, location)| {
+                self.disks[usize::from(self.disks.known(location.disk))].resyncs
+                    [usize::from(!location.is_whole())]
             });
             choice.offer(resyncs.max().unwrap_or(0), first);
         }

@@ -169,8 +169,8 @@ impl Mirror {
             is_blocked,
         };
         let is_away = || {
-            let mut homes = self.config.code.columns.all_homes();
-            homes.any(|(home, _)| !self.disks[usize::from(self.disks.known(home.disk))].sealed)
+            let mut locations = self.config.code.columns.all_locations();
+            locations.any(|(location, _)| !self.disks[usize::from(self.disks.known(location.disk))].sealed)
         };
         match chore {
             _ if !is_on => Remaining::default(),
@@ -259,10 +259,10 @@ impl Mirror {
             status.rows_to_build,
             status.away,
         ] = groups.tally;
-        for (home, count) in self.config.code.columns.all_homes() {
-            let is_away = !self.disks[usize::from(self.disks.known(home.disk))].sealed;
-            *match home.state {
-                crate::columns::HomeState::Unbuilt | crate::columns::HomeState::Refused => {
+        for (location, count) in self.config.code.columns.all_locations() {
+            let is_away = !self.disks[usize::from(self.disks.known(location.disk))].sealed;
+            *match location.state {
+                crate::columns::LocationState::Unbuilt | crate::columns::LocationState::Refused => {
                     &mut status.unbuilt
                 }
                 _ if is_away => &mut status.away,
@@ -281,8 +281,8 @@ impl Mirror {
             self.config
                 .code
                 .columns
-                .all_homes()
-                .any(|(home, _)| home.disk == uuid)
+                .all_locations()
+                .any(|(location, _)| location.disk == uuid)
         };
         status.records = std::array::from_fn(|n| {
             self.disks

@@ -81,7 +81,7 @@ impl Mirror {
             true => self.can_mend(group),
             false => {
                 (columns.is_settled(group) || planted::on(Bug::SinkWhileBuilding))
-                    && progress.iter().all(|homes| homes[0] == Progress::Mapped)
+                    && progress.iter().all(|locations| locations[0] == Progress::Mapped)
             }
         };
         let is_redundant = self.config.chunks[chunk_no]

@@ -78,9 +78,9 @@ impl Mirror {
                 .whole_on(group, |disk| self.serves(disk, true))
                 .count_ones()
         };
-        (columns.whole(group.first + column as u32)).is_none_or(|home| {
-            !self.serves(&home.disk, true)
-                && (!self.serves(&home.disk, false) || others() >= group.scheme.data())
+        (columns.whole(group.first + column as u32)).is_none_or(|location| {
+            !self.serves(&location.disk, true)
+                && (!self.serves(&location.disk, false) || others() >= group.scheme.data())
         })
     }
 
@@ -109,20 +109,20 @@ impl Mirror {
         let (volume, view) = piece.base().map_or((self.config.id, self.view), |base| {
             (self.bases[base].id, View::Base(self.bases[base].epochs))
         });
-        let home = *self
+        let location = *self
             .columns_of(piece_id)
             .whole(number)
             .expect("only whole columns are read");
         let (_, extent) = group.scheme.locate(piece.chunk.0, piece.extent);
         let span = Span {
-            chunk: home.chunk_ref(volume, number),
+            chunk: location.chunk_ref(volume, number),
             extent,
             first,
             count,
         };
         self.send(
-            self.disks.known(home.disk),
-            home.incarnation,
+            self.disks.known(location.disk),
+            location.incarnation,
             purpose,
             Request::Read {
                 span,

@@ -20,21 +20,21 @@ const YIELD_MS: u64 = 300;
 const DIGEST_BYTES: u64 = 1 << 10;
 
 impl Mirror {
-    /// Starts a job with the homes that are mapped, and asks for their digests.
+    /// Starts a job with the locations that are mapped, and asks for their digests.
     pub(super) fn begin_job(&mut self, group: Group, row: u8, cause: Cause, out: &mut Vec<Effect>) -> JobId {
         let progress = self.coding.groups[group].progress;
-        let homes = self.config.code.columns.of_group(group);
-        let usable = homes.filter(|(column, home)| {
+        let locations = self.config.code.columns.of_group(group);
+        let usable = locations.filter(|(column, location)| {
             matches!(
-                progress[*column][usize::from(!home.is_whole())],
+                progress[*column][usize::from(!location.is_whole())],
                 Progress::Mapped | Progress::Closing | Progress::Closed
             )
         });
-        let members = usable.map(|(column, home)| Member {
+        let members = usable.map(|(column, location)| Member {
             column,
-            disk: self.disks.known(home.disk),
-            chunk: home.chunk_ref(self.config.id, group.first + column as u32),
-            is_whole: home.is_whole(),
+            disk: self.disks.known(location.disk),
+            chunk: location.chunk_ref(self.config.id, group.first + column as u32),
+            is_whole: location.is_whole(),
             epoch: Version::ZERO,
             in_doubt: false,
             is_suspect: false,
@@ -239,7 +239,7 @@ impl Mirror {
             .troubled
             .entry((job.group.first, job.row, trouble))
             .or_insert(first);
-        if members(away).any(|n| columns.homes(job.group.first + n as u32).len() == 1) {
+        if members(away).any(|n| columns.locations(job.group.first + n as u32).len() == 1) {
             seen.tried = 0;
         }
         let wait = match job.may_be_torn() {

@@ -17,7 +17,7 @@ impl Mirror {
     pub(super) fn secure_visit(&mut self, job_id: JobId, out: &mut Vec<Effect>) {
         let job = &mut self.coding.jobs[job_id];
         job.stage = Stage::Securing;
-        let (homes, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
+        let (locations, sheds) = (job.members.len(), !job.visit().sheds.is_empty());
         let Visit {
             place: (chunk_no, _),
             errand,
@@ -35,7 +35,7 @@ impl Mirror {
         if ripens && !planted::on(Bug::ShedBeforeFlush) {
             match is_batched {
                 true => self.join_batch(job_id, out),
-                false => (0..homes)
+                false => (0..locations)
                     .for_each(|member| self.ask_member(job_id, member, JobStep::Column, Request::Flush, out)),
             }
         }

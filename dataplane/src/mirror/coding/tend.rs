@@ -1,13 +1,13 @@
-//! Brings the homes of a group into use: creates the new ones, maps all, and proposes those that are built or gone.
+//! Brings the locations of a group into use: creates the new ones, maps all, and proposes those that are built or gone.
 //!
 //! A column whose disk is away stays whole, because its group is not written meanwhile. So a reboot needs no commit.
 
 use super::group::{Cause, Progress};
 use crate::code::Group;
-use crate::columns::{Columns, Home, HomeState};
+use crate::columns::{Columns, Location, LocationState};
 use crate::config::Change;
 use crate::ids::REGIONS_PER_CHUNK;
-use crate::mirror::parts::requests::{HomeStep, Pending, Purpose};
+use crate::mirror::parts::requests::{LocationStep, Pending, Purpose};
 use crate::mirror::parts::resync::UNREADABLE_MS;
 use crate::mirror::{Effect, Mirror, Phase};
 use crate::planted::{self, Bug};
@@ -33,13 +33,13 @@ impl Mirror {
         }
         for found in sealed.chunks.iter().map(|held| held.chunk) {
             let (config, column) = (&self.config, found.key.chunk);
-            let replaces = |home: &Home| {
-                home.is_whole()
-                    && home.incarnation > found.incarnation
-                    && home.chunk_ref(config.id, column).key == found.key
+            let replaces = |location: &Location| {
+                location.is_whole()
+                    && location.incarnation > found.incarnation
+                    && location.chunk_ref(config.id, column).key == found.key
             };
             if (column as usize) < config.code.columns.len()
-                && config.code.columns.homes(column).iter().any(replaces)
+                && config.code.columns.locations(column).iter().any(replaces)
             {
                 self.send(
                     disk_no,
@@ -83,8 +83,8 @@ impl Mirror {
         self.agenda.changed = true;
     }
 
-    /// Forgets what was known of a home, because it or its disk has changed.
-    fn reset_home(&mut self, group: Group, column: usize, is_whole: bool) {
+    /// Forgets what was known of a location, because it or its disk has changed.
+    fn reset_location(&mut self, group: Group, column: usize, is_whole: bool) {
         let state = &mut self.coding.groups[group];
         state.turn += 1;
         state.progress[column][usize::from(!is_whole)] = Progress::Unknown;
@@ -95,7 +95,7 @@ impl Mirror {
         self.tend_later(group);
     }
 
-    /// Lets a group's mends go on at once without a home that had no room. Its successor may have none either, and until then a sweep
+    /// Lets a group's mends go on at once without a location that had no room. Its successor may have none either, and until then a sweep
     /// can make some.
     fn resume_mends(&mut self, group: Group) {
         self.coding.groups[group].paused = 0;
@@ -116,20 +116,21 @@ impl Mirror {
             }
         }
         for column in changed {
-            let (before, now) = (old.homes(column), new.homes(column));
-            now.iter().for_each(|home| _ = self.disks.place(home.disk));
-            for home in before {
-                let disk_no = self.disks.known(home.disk);
+            let (before, now) = (old.locations(column), new.locations(column));
+            now.iter()
+                .for_each(|location| _ = self.disks.place(location.disk));
+            for location in before {
+                let disk_no = self.disks.known(location.disk);
                 if self.disks[usize::from(disk_no)].sealed
                     && now
                         .iter()
-                        .all(|other| (other.disk, other.incarnation) != (home.disk, home.incarnation))
+                        .all(|other| (other.disk, other.incarnation) != (location.disk, location.incarnation))
                 {
                     self.send(
                         disk_no,
-                        home.incarnation,
+                        location.incarnation,
                         Purpose::Drop,
-                        Request::DropChunk(home.chunk_ref(self.config.id, column)),
+                        Request::DropChunk(location.chunk_ref(self.config.id, column)),
                         out,
                     );
                 }
@@ -144,11 +145,11 @@ impl Mirror {
                 self.coding.next_band = self.coding.next_band.min(band);
             }
             for is_whole in [true, false] {
-                let [before, now] =
-                    [before, now].map(|homes| homes.iter().find(|home| home.is_whole() == is_whole));
+                let [before, now] = [before, now]
+                    .map(|locations| locations.iter().find(|location| location.is_whole() == is_whole));
                 if before != now {
-                    self.reset_home(group, (column - group.first) as usize, is_whole);
-                    if now.is_some_and(|home| home.state == HomeState::Refused) {
+                    self.reset_location(group, (column - group.first) as usize, is_whole);
+                    if now.is_some_and(|location| location.state == LocationState::Refused) {
                         self.resume_mends(group);
                     }
                 }
@@ -207,18 +208,22 @@ impl Mirror {
     pub(in crate::mirror) fn column_disk_changed(&mut self, disk_no: usize) {
         let (columns, uuid) = (self.config.code.columns.clone(), self.disks[disk_no].uuid);
         self.coding.is_room_outdated = true;
-        if (self.bases.iter().flat_map(|base| base.columns.all_homes())).any(|(home, _)| home.disk == uuid) {
+        if (self.bases.iter().flat_map(|base| base.columns.all_locations()))
+            .any(|(location, _)| location.disk == uuid)
+        {
             self.doubt_bases();
         }
         // Until the volume is served, all groups are due.
-        if self.phase == Phase::Attaching || columns.all_homes().all(|(home, _)| home.disk != uuid) {
+        if self.phase == Phase::Attaching
+            || columns.all_locations().all(|(location, _)| location.disk != uuid)
+        {
             return;
         }
-        for (homes, column) in columns.iter().zip(0..) {
-            if let Some(home) = homes.iter().find(|home| home.disk == uuid)
+        for (locations, column) in columns.iter().zip(0..) {
+            if let Some(location) = locations.iter().find(|location| location.disk == uuid)
                 && let Some(group) = columns.group_of_column(column)
             {
-                self.reset_home(group, (column - group.first) as usize, home.is_whole());
+                self.reset_location(group, (column - group.first) as usize, location.is_whole());
             }
         }
     }
@@ -266,19 +271,19 @@ impl Mirror {
             .any(|&cause| self.coding.groups.next(cause).is_some());
     }
 
-    /// The homes of a group, each with its column, its progress, and whether its disk is in use.
-    fn homes(&self, group: Group) -> impl Iterator<Item = (usize, Home, Progress, bool)> + Clone {
+    /// The locations of a group, each with its column, its progress, and whether its disk is in use.
+    fn locations(&self, group: Group) -> impl Iterator<Item = (usize, Location, Progress, bool)> + Clone {
         self.config
             .code
             .columns
             .of_group(group)
-            .map(move |(column, home)| {
-                let progress = self.coding.groups[group].progress[column][usize::from(!home.is_whole())];
+            .map(move |(column, location)| {
+                let progress = self.coding.groups[group].progress[column][usize::from(!location.is_whole())];
                 (
                     column,
-                    *home,
+                    *location,
                     progress,
-                    self.disks[usize::from(self.disks.known(home.disk))].sealed,
+                    self.disks[usize::from(self.disks.known(location.disk))].sealed,
                 )
             })
     }
@@ -288,35 +293,35 @@ impl Mirror {
         self.coding.groups[group]
             .progress
             .iter()
-            .filter(|homes| homes[0] == Progress::Mapped)
+            .filter(|locations| locations[0] == Progress::Mapped)
             .count() as u32
     }
 
-    /// Whether the homes that answer are mapped, and are enough: k whole ones, or all that are left.
+    /// Whether the locations that answer are mapped, and are enough: k whole ones, or all that are left.
     pub(super) fn can_mend(&self, group: Group) -> bool {
         let whole = self.config.code.columns.whole_on(group, |_| true).count_ones();
-        let is_awaited = |(_, home, progress, is_there): (_, Home, _, bool)| {
+        let is_awaited = |(_, location, progress, is_there): (_, Location, _, bool)| {
             is_there
-                && home.state != HomeState::Refused
+                && location.state != LocationState::Refused
                 && matches!(progress, Progress::Unknown | Progress::Asked)
         };
-        self.mapped(group) >= whole.min(group.scheme.data()) && !self.homes(group).any(is_awaited)
+        self.mapped(group) >= whole.min(group.scheme.data()) && !self.locations(group).any(is_awaited)
     }
 
     /// The rows of a group whose mend can begin now, for each cause.
     pub(super) fn rows_to_mend(&self, group: Group) -> [u64; Cause::ALL.len()] {
-        let (state, homes) = (&self.coding.groups[group], self.homes(group));
+        let (state, locations) = (&self.coding.groups[group], self.locations(group));
         let free = if self.can_mend(group) {
             state.rows() & !state.paused & !self.busy_rows(group, false)
         } else {
             0
         };
-        let builds = homes
+        let builds = locations
             .clone()
-            .any(|(_, home, progress, _)| !home.is_whole() && progress == Progress::Mapped);
-        let all_answer = homes
+            .any(|(_, location, progress, _)| !location.is_whole() && progress == Progress::Mapped);
+        let all_answer = locations
             .clone()
-            .all(|(_, home, _, is_there)| is_there || home.state == HomeState::Refused);
+            .all(|(_, location, _, is_there)| is_there || location.state == LocationState::Refused);
         let is_exposed = self.mapped(group) <= group.scheme.data();
         Cause::ALL.map(|cause| {
             free & match cause {
@@ -334,19 +339,19 @@ impl Mirror {
         })
     }
 
-    /// Takes each home of a group as far as it can go now, and lists the group where it has work.
+    /// Takes each location of a group as far as it can go now, and lists the group where it has work.
     pub(super) fn tend(&mut self, group: Group, out: &mut Vec<Effect>) {
         if self.phase != Phase::Serving {
             return;
         }
-        let homes: Vec<_> = self.homes(group).collect();
+        let locations: Vec<_> = self.locations(group).collect();
         let (mapped, can_mend) = (self.mapped(group), self.can_mend(group));
         let state = &mut self.coding.groups[group];
         state.is_known |= mapped >= group.scheme.data();
         if can_mend
-            && homes
+            && locations
                 .iter()
-                .all(|(_, home, _, is_there)| *is_there || home.state == HomeState::Refused)
+                .all(|(_, location, _, is_there)| *is_there || location.state == LocationState::Refused)
         {
             let rows = state.rows();
             for mask in [
@@ -358,21 +363,27 @@ impl Mirror {
             ] {
                 *mask &= rows;
             }
-            for (current, homes) in state.current.iter_mut().zip(state.progress) {
-                *current |= if homes[0] == Progress::Mapped { !rows } else { 0 };
+            for (current, locations) in state.current.iter_mut().zip(state.progress) {
+                *current |= if locations[0] == Progress::Mapped {
+                    !rows
+                } else {
+                    0
+                };
             }
         }
         let (to_build, is_swept, is_proved) =
             (state.build & state.rows(), state.sweep == 0, state.prove == 0);
-        for &(column, home, progress, _) in homes.iter().filter(|(.., is_there)| *is_there) {
-            match (home.state, progress) {
-                (HomeState::Refused, _) => {}
-                (HomeState::Whole, Progress::Unknown) => {
-                    self.ask_home(group, (column, home), HomeStep::Map, out)
+        for &(column, location, progress, _) in locations.iter().filter(|(.., is_there)| *is_there) {
+            match (location.state, progress) {
+                (LocationState::Refused, _) => {}
+                (LocationState::Whole, Progress::Unknown) => {
+                    self.ask_location(group, (column, location), LocationStep::Map, out)
                 }
-                (_, Progress::Unknown) => self.ask_home(group, (column, home), HomeStep::Create, out),
-                (HomeState::Unbuilt, Progress::Mapped) if can_mend && to_build == 0 => {
-                    self.ask_home(group, (column, home), HomeStep::Flush, out)
+                (_, Progress::Unknown) => {
+                    self.ask_location(group, (column, location), LocationStep::Create, out)
+                }
+                (LocationState::Unbuilt, Progress::Mapped) if can_mend && to_build == 0 => {
+                    self.ask_location(group, (column, location), LocationStep::Flush, out)
                 }
                 (_, Progress::Closed | Progress::Failed) => {
                     _ = self.coding.groups.changed.insert(group.first)
@@ -389,18 +400,18 @@ impl Mirror {
         {
             set.remove(group.first);
         }
-        let readable = homes
+        let readable = locations
             .iter()
-            .filter(|(_, home, _, is_there)| home.is_whole() && *is_there)
+            .filter(|(_, location, _, is_there)| location.is_whole() && *is_there)
             .count() as u32;
-        let unbuilt = homes
+        let unbuilt = locations
             .iter()
-            .filter(|(_, home, ..)| home.state == HomeState::Unbuilt)
+            .filter(|(_, location, ..)| location.state == LocationState::Unbuilt)
             .count() as u8;
         // A restored control state knows only the columns that its disks have.
-        let homeless = group
+        let unplaced = group
             .columns()
-            .filter(|&column| self.config.code.columns.homes(column).is_empty());
+            .filter(|&column| self.config.code.columns.locations(column).is_empty());
         let outdated = (groups[group].outdated & groups[group].rows()).count_ones() as u8;
         let has_stripes = groups[group].rows() != 0;
         let [is_exposed, is_unavailable] = [readable == group.scheme.data(), readable < group.scheme.data()]
@@ -411,26 +422,26 @@ impl Mirror {
                 is_exposed,
                 is_unavailable,
                 unbuilt.saturating_mul(to_build.count_ones() as u8).max(outdated),
-                homeless.count() as u8,
+                unplaced.count() as u8,
             ],
         );
     }
 
-    fn ask_home(
+    fn ask_location(
         &mut self,
         group: Group,
-        (column_no, home): (usize, Home),
-        step: HomeStep,
+        (column_no, location): (usize, Location),
+        step: LocationStep,
         out: &mut Vec<Effect>,
     ) {
         let column = group.first + column_no as u32;
-        let chunk = home.chunk_ref(self.config.id, column);
+        let chunk = location.chunk_ref(self.config.id, column);
         let (progress, request) = match step {
-            HomeStep::Create => (Progress::Asked, Request::CreateChunk(chunk)),
-            HomeStep::Map => (Progress::Asked, Request::Map(chunk)),
+            LocationStep::Create => (Progress::Asked, Request::CreateChunk(chunk)),
+            LocationStep::Map => (Progress::Asked, Request::Map(chunk)),
             _ if planted::on(Bug::BuiltBeforeFlush) => (Progress::Closing, Request::Confirm),
-            HomeStep::Flush => (Progress::Closing, Request::Flush),
-            HomeStep::Guard => (
+            LocationStep::Flush => (Progress::Closing, Request::Flush),
+            LocationStep::Guard => (
                 Progress::Closing,
                 Request::Guard {
                     chunk,
@@ -438,16 +449,16 @@ impl Mirror {
                 },
             ),
         };
-        self.coding.groups[group].progress[column_no][usize::from(!home.is_whole())] = progress;
+        self.coding.groups[group].progress[column_no][usize::from(!location.is_whole())] = progress;
         self.coding.groups.asking += 1;
-        let purpose = Purpose::Home {
+        let purpose = Purpose::Location {
             column,
-            state: home.state,
+            state: location.state,
             step,
         };
         self.send(
-            self.disks.known(home.disk),
-            home.incarnation,
+            self.disks.known(location.disk),
+            location.incarnation,
             purpose,
             request,
             out,
@@ -455,58 +466,58 @@ impl Mirror {
     }
 
     #[cold]
-    pub(in crate::mirror) fn home_reply(
+    pub(in crate::mirror) fn location_reply(
         &mut self,
         pending: Pending,
         reply: Option<Reply>,
         out: &mut Vec<Effect>,
     ) {
         self.coding.groups.asking -= 1;
-        let Purpose::Home { column, state, step } = pending.purpose else {
+        let Purpose::Location { column, state, step } = pending.purpose else {
             return;
         };
         let (columns, disk) = (&self.config.code.columns, &self.disks[usize::from(pending.disk)]);
-        let is_it = |home: &&Home| {
-            (home.disk, home.incarnation, home.state) == (disk.uuid, pending.incarnation, state)
+        let is_it = |location: &&Location| {
+            (location.disk, location.incarnation, location.state) == (disk.uuid, pending.incarnation, state)
         };
         let found = columns
-            .homes(column)
+            .locations(column)
             .iter()
             .find(is_it)
             .zip(columns.group_of_column(column));
-        let Some((&home, group)) = found.filter(|_| disk.sealed && self.phase == Phase::Serving) else {
+        let Some((&location, group)) = found.filter(|_| disk.sealed && self.phase == Phase::Serving) else {
             return;
         };
         let (n, known) = ((column - group.first) as usize, &mut self.coding.groups[group]);
         let progress = match (step, reply) {
             (_, None) => return,
-            (HomeStep::Create, Some(Reply::Done)) if state == HomeState::Unbuilt => {
-                return self.ask_home(group, (n, home), HomeStep::Map, out);
+            (LocationStep::Create, Some(Reply::Done)) if state == LocationState::Unbuilt => {
+                return self.ask_location(group, (n, location), LocationStep::Map, out);
             }
-            (HomeStep::Create | HomeStep::Flush, Some(Reply::Done)) => {
-                return self.ask_home(group, (n, home), HomeStep::Guard, out);
+            (LocationStep::Create | LocationStep::Flush, Some(Reply::Done)) => {
+                return self.ask_location(group, (n, location), LocationStep::Guard, out);
             }
-            (HomeStep::Guard, Some(Reply::Done)) => Progress::Closed,
+            (LocationStep::Guard, Some(Reply::Done)) => Progress::Closed,
             (
-                HomeStep::Map,
+                LocationStep::Map,
                 Some(Reply::Map {
                     records, in_doubt, ..
                 }),
             ) => {
                 known.striped |= records;
                 known.repair |= in_doubt;
-                *if home.is_whole() {
+                *if location.is_whole() {
                     &mut known.compare
                 } else {
                     &mut known.build
                 } = u64::MAX;
-                // A mend in progress lacks this home.
+                // A mend in progress lacks this location.
                 self.fail_jobs(group);
                 Progress::Mapped
             }
             _ => Progress::Failed,
         };
-        self.coding.groups[group].progress[n][usize::from(!home.is_whole())] = progress;
+        self.coding.groups[group].progress[n][usize::from(!location.is_whole())] = progress;
         self.tend(group, out);
     }
 
@@ -528,12 +539,12 @@ impl Mirror {
         {
             let before = states.len();
             states.extend(
-                self.homes(self.group_at(first))
-                    .filter_map(|(n, home, progress, _)| {
+                self.locations(self.group_at(first))
+                    .filter_map(|(n, location, progress, _)| {
                         let state = match progress {
-                            Progress::Closed => HomeState::Whole,
-                            Progress::Failed if home.is_whole() => HomeState::Unbuilt,
-                            Progress::Failed => HomeState::Refused,
+                            Progress::Closed => LocationState::Whole,
+                            Progress::Failed if location.is_whole() => LocationState::Unbuilt,
+                            Progress::Failed => LocationState::Refused,
                             _ => return None,
                         };
                         Some((first + n as u32, state))

@@ -164,7 +164,7 @@ impl Mirror {
             .code
             .columns
             .of_group(group)
-            .all(|(_, home)| self.has_room(home.disk))
+            .all(|(_, location)| self.has_room(location.disk))
     }
 
     pub(in crate::mirror) fn ask_for_room(&mut self, out: &mut Vec<Effect>) {

@@ -200,7 +200,7 @@ impl Mirror {
             Purpose::Job { job, step } => self.job_reply(job, step, pending, reply, out),
             Purpose::FlushStripes if reply == Some(Reply::Done) => {}
             Purpose::FlushStripes => self.column_disk_changed(disk_no),
-            Purpose::Home { .. } => self.home_reply(pending, reply, out),
+            Purpose::Location { .. } => self.location_reply(pending, reply, out),
             Purpose::Decode { decoder, column } => {
                 self.decode_reply(decoder.into(), column.into(), reply, out)
             }

@@ -91,7 +91,7 @@ impl Mirror {
                         | Purpose::Stamp
                         | Purpose::FlushStripes
                         | Purpose::Job { .. }
-                        | Purpose::Home { .. }
+                        | Purpose::Location { .. }
                         | Purpose::Decode { .. }
                 ),
             };

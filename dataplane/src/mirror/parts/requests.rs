@@ -3,7 +3,7 @@
 //! A request id consists of a table index (the *place*) and that entry's reuse counter (the *turn*). The counter
 //! identifies a late reply to an earlier request with the same index.
 
-use crate::columns::HomeState;
+use crate::columns::LocationState;
 use crate::ids::Generation;
 
 use super::index::{ChunkNo, JobId, PieceId, ResyncId};
@@ -65,11 +65,11 @@ pub(crate) enum Purpose {
     },
     /// A flush of the stripes of several visits.
     FlushStripes,
-    /// A request that brings the home of a column, in this state, into use.
-    Home {
+    /// A request that brings the location of a column, in this state, into use.
+    Location {
         column: u32,
-        state: HomeState,
-        step: HomeStep,
+        state: LocationState,
+        step: LocationStep,
     },
     Decode {
         decoder: u8,
@@ -113,7 +113,7 @@ pub(crate) enum JobStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HomeStep {
+pub(crate) enum LocationStep {
     Create,
     Map,
     Flush,

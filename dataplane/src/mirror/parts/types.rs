@@ -304,7 +304,7 @@ pub struct HashPass {
 pub struct CodingStatus {
     /// Columns that can be read, or are new.
     pub whole: u32,
-    /// Columns whose disks are away, or that have no home.
+    /// Columns whose disks are away, or that have no location.
     pub away: u32,
     /// Columns that have to be built.
     pub unbuilt: u32,

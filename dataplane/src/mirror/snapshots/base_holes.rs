@@ -279,15 +279,15 @@ impl Mirror {
         };
         for column in members(group.scheme.mask()) {
             let (base, number) = (&self.bases[probe.base], group.first + column as u32);
-            if let Some(&home) = base.columns.whole(number) {
+            if let Some(&location) = base.columns.whole(number) {
                 let span = Span {
-                    chunk: home.chunk_ref(base.id, number),
+                    chunk: location.chunk_ref(base.id, number),
                     extent,
                     first: column as u8,
                     count: 1,
                 };
                 poll.silent += 1;
-                self.send_probe(probe_no, home.disk, span, out);
+                self.send_probe(probe_no, location.disk, span, out);
             }
         }
         self.follow_poll(probe_no, poll, out);

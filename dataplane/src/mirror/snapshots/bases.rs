@@ -27,8 +27,8 @@ impl Mirror {
         {
             self.disks.place(replica.disk);
         }
-        for (home, _) in bases.iter().flat_map(|base| base.columns.all_homes()) {
-            self.disks.place(home.disk);
+        for (location, _) in bases.iter().flat_map(|base| base.columns.all_locations()) {
+            self.disks.place(location.disk);
         }
         let is_coded = bases
             .iter()

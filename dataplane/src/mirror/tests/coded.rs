@@ -5,26 +5,26 @@ use std::sync::Arc;
 use super::scene::Records;
 use super::*;
 use crate::code::{Scheme, is_column};
-use crate::columns::{Columns, Home, HomeState};
+use crate::columns::{Columns, Location, LocationState};
 use crate::config::{Base, Change};
 use crate::ids::{ChunkKey, LayerId, VolumeId};
 use crate::planted::{Bug, holds_without};
 use crate::replica::{ExtentImage, Reply, Status};
 
 /// A group of 2+1 whose parity has this state.
-fn columns(parity: HomeState) -> Columns {
-    let home = |(state, disk)| {
-        vec![Home {
+fn columns(parity: LocationState) -> Columns {
+    let location = |(state, disk)| {
+        vec![Location {
             disk: DiskUuid(disk),
             scheme: Scheme::TwoOne,
             state,
             incarnation: 1,
         }]
     };
-    [HomeState::Whole, HomeState::Whole, parity]
+    [LocationState::Whole, LocationState::Whole, parity]
         .into_iter()
         .zip(1..)
-        .map(home)
+        .map(location)
         .chain(vec![Vec::new(); 3])
         .collect()
 }
@@ -39,7 +39,7 @@ pub(super) fn full() -> ExtentImage {
 
 impl Scene {
     /// A volume with one stripe, which is set to a scheme. Its proposals stay pending.
-    pub(super) fn striped(scheme: Option<Scheme>, parity: HomeState) -> Self {
+    pub(super) fn striped(scheme: Option<Scheme>, parity: LocationState) -> Self {
         let (mut scene, columns) = (Scene::new(), columns(parity));
         let part = |n| {
             Some((
@@ -75,7 +75,7 @@ impl Scene {
             epochs: self.config.history.epochs(Version(1)),
             shown: 1,
             config: 1,
-            columns: columns(HomeState::Whole),
+            columns: columns(LocationState::Whole),
             chunks: self.config.chunks.clone(),
         };
         self.mirror.set_bases(vec![base.clone()], &mut self.out);
@@ -97,33 +97,36 @@ impl Scene {
 
 #[test]
 fn columns_are_dropped_when_what_was_lifted_is_durable() {
-    let proposes = |slow| Scene::striped(None, HomeState::Whole).proposes(slow);
+    let proposes = |slow| Scene::striped(None, LocationState::Whole).proposes(slow);
     assert_eq!(proposes(None), Some(Change::Lifted(vec![0])));
     holds_without(Bug::LiftedBeforeFlush, || proposes(Some(1)).is_none());
 }
 
 #[test]
 fn a_column_is_whole_when_it_is_durable() {
-    let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt).proposes(slow);
-    assert_eq!(proposes(None), Some(Change::Columns(vec![(2, HomeState::Whole)])));
+    let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), LocationState::Unbuilt).proposes(slow);
+    assert_eq!(
+        proposes(None),
+        Some(Change::Columns(vec![(2, LocationState::Whole)]))
+    );
     holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
 #[test]
 fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
     scene.pass(100, 500);
     scene.records.as_mut().unwrap().0.retain(|at, _| at.0 != 2);
     scene.no_room.push(VolumeDisk(2));
     // The scene has three disks, so the successor shares one with another column.
-    let mut homes: Vec<_> = scene.config.code.columns.iter().map(<[_]>::to_vec).collect();
-    let successor = Home {
-        state: HomeState::Unbuilt,
+    let mut locations: Vec<_> = scene.config.code.columns.iter().map(<[_]>::to_vec).collect();
+    let successor = Location {
+        state: LocationState::Unbuilt,
         incarnation: 2,
-        ..homes[1][0]
+        ..locations[1][0]
     };
-    homes[2].push(successor);
-    scene.config.code.columns = homes.into_iter().collect();
+    locations[2].push(successor);
+    scene.config.code.columns = locations.into_iter().collect();
     scene.follow();
     for now in (600..5_000).step_by(100) {
         scene.pass(now, now);
@@ -131,12 +134,12 @@ fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
         scene.digests_lost.clear();
     }
     let change = scene.proposed.pop().map(|proposal| proposal.change);
-    assert_eq!(change, Some(Change::Columns(vec![(2, HomeState::Whole)])));
+    assert_eq!(change, Some(Change::Columns(vec![(2, LocationState::Whole)])));
 }
 
 /// A volume with one stripe, which ripens in a second.
 fn ripening() -> Scene {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
     scene.mirror.limits.ripen_ms = 1_000;
     scene
 }
@@ -331,13 +334,13 @@ fn a_stripe_ripens_from_the_end_of_a_shared_flush() {
 }
 
 #[test]
-fn a_column_without_a_home_counts_as_away() {
+fn a_column_without_a_location_counts_as_away() {
     let mut scene = Scene::new();
-    let mut homes: Vec<_> = columns(HomeState::Whole).iter().map(<[_]>::to_vec).collect();
-    homes[2].clear();
+    let mut locations: Vec<_> = columns(LocationState::Whole).iter().map(<[_]>::to_vec).collect();
+    locations[2].clear();
     scene.records = Some(Records(Default::default()));
     (scene.config.code.scheme, scene.config.code.columns) =
-        (Some(Scheme::TwoOne), homes.into_iter().collect());
+        (Some(Scheme::TwoOne), locations.into_iter().collect());
     Arc::make_mut(&mut scene.config.history).is_coded = true;
     scene.follow();
     scene.pass(100, 500);
@@ -351,7 +354,7 @@ fn a_column_without_a_home_counts_as_away() {
 #[test]
 fn a_lift_that_one_replica_refuses_unsettles_its_region() {
     holds_without(Bug::ShedLeavesUnequal, || {
-        let mut scene = Scene::striped(None, HomeState::Whole);
+        let mut scene = Scene::striped(None, LocationState::Whole);
         scene.no_room.push(VolumeDisk(1));
         scene.pass(100, 1_000);
         scene.mirror.unsettled.regions > 0
@@ -361,7 +364,7 @@ fn a_lift_that_one_replica_refuses_unsettles_its_region() {
 #[test]
 fn a_chunk_that_is_added_to_a_leaving_band_does_not_sink() {
     let parts = |scheme| {
-        let mut scene = Scene::striped(Some(scheme), HomeState::Whole);
+        let mut scene = Scene::striped(Some(scheme), LocationState::Whole);
         scene.undecided = false;
         // The lift gets no further than its first read.
         scene.reads_lost.push(VolumeDisk(0));
@@ -430,7 +433,7 @@ fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
 impl Scene {
     /// A clone whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
     fn trimmed_clone() -> (Scene, Base) {
-        let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+        let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
         let base = scene.add_coded_base();
         scene.follow();
         scene.play();
@@ -474,9 +477,9 @@ fn a_trimmed_stripe_stays_if_any_column_of_the_base_knows_of_data() {
 fn a_hole_in_a_coded_base_needs_k_columns() {
     for (whole, stays) in [(2usize, false), (1, true)] {
         let (mut scene, mut base) = Scene::trimmed_clone();
-        let mut homes: Vec<_> = base.columns.iter().map(<[_]>::to_vec).collect();
-        homes[whole..].fill(Vec::new());
-        base.columns = homes.into_iter().collect();
+        let mut locations: Vec<_> = base.columns.iter().map(<[_]>::to_vec).collect();
+        locations[whole..].fill(Vec::new());
+        base.columns = locations.into_iter().collect();
         scene.mirror.set_bases(vec![base], &mut scene.out);
         scene.pass(100, 3_000);
         assert_eq!(scene.has_own_stripe(), stays, "{whole} columns");

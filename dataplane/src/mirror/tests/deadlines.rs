@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::code::Scheme;
-use crate::columns::HomeState;
+use crate::columns::LocationState;
 use crate::config::Change;
 use crate::mirror::parts::deadline::Deadline;
 
@@ -69,7 +69,7 @@ fn merges_and_rebuilds_are_spread_over_half_of_their_time() {
 
 #[test]
 fn a_column_is_built_by_its_deadline() {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt);
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Unbuilt);
     // A comparison would build the column too.
     scene.mirror.limits.compare_ms = 1_000 * LIMIT_MS;
     scene.mirror.chores.deadlines = Chore::ALL.map(|chore| Deadline::new(chore, LIMIT_MS));
@@ -79,7 +79,7 @@ fn a_column_is_built_by_its_deadline() {
     scene.keep_deadlines(LIMIT_MS / 3, 1);
     assert_eq!(
         scene.proposed[0].change,
-        Change::Columns(vec![(2, HomeState::Whole)])
+        Change::Columns(vec![(2, LocationState::Whole)])
     );
 }
 

@@ -3,7 +3,7 @@
 use super::coded::full;
 use super::*;
 use crate::code::{Scheme, is_column};
-use crate::columns::HomeState;
+use crate::columns::LocationState;
 use crate::ids::{ChunkKey, VolumeId};
 use crate::planted::{Bug, holds_without};
 use crate::replica::ExtentImage;
@@ -28,7 +28,7 @@ fn place(volume: u32, column: u16) -> (u16, ChunkKey, Version, u16) {
 impl Scene {
     /// A volume in 2+1 whose routine comparisons never come, or with `volume` 9 a clone of one.
     fn above(volume: u32) -> Self {
-        let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+        let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
         scene.mirror.limits.compare_ms = 1 << 40;
         scene.records = Some(Default::default());
         // Its mirror stays on the second disk while the first one is away.
@@ -127,7 +127,7 @@ fn a_read_waits_for_the_third_column_if_two_disagree() {
 #[test]
 fn a_removed_stripe_is_not_lifted_from_an_outdated_column() {
     holds_without(Bug::OlderColumnLifted, || {
-        let mut scene = Scene::striped(None, HomeState::Whole);
+        let mut scene = Scene::striped(None, LocationState::Whole);
         scene.mirror.limits.compare_ms = 1 << 40;
         scene.records.as_mut().unwrap().0.retain(|at, _| at.0 == 0);
         scene.wait();
@@ -138,7 +138,7 @@ fn a_removed_stripe_is_not_lifted_from_an_outdated_column() {
 #[test]
 fn a_lift_waits_for_the_third_column_if_two_disagree() {
     holds_without(Bug::OlderColumnLifted, || {
-        let mut scene = Scene::striped(None, HomeState::Whole);
+        let mut scene = Scene::striped(None, LocationState::Whole);
         scene.mirror.limits.compare_ms = 1 << 40;
         scene.records.as_mut().unwrap().0.retain(|at, _| at.0 == 0);
         scene.disk_goes(3);

@@ -11,7 +11,7 @@ use crate::memory::Payload;
 use crate::mirror::{DirectFlight, Mirror, OpKind, VolumeDisk};
 use crate::shard::directory::Route;
 use crate::shard::{OPS_MAX, Shard};
-use crate::store::{Located, Location, Store};
+use crate::store::{Located, ReadTarget, Store};
 
 /// A read that is in flight for so many ticks is submitted to the mirror, which detects a disk that hangs. A pause of the
 /// process counts as one tick.
@@ -27,7 +27,7 @@ enum Flight {
         op: u32,
         disk: DiskIndex,
         flight: DirectFlight,
-        location: Location,
+        target: ReadTarget,
         ticks: u8,
     },
     /// It was late. This is the index of its detached buffers.
@@ -109,9 +109,9 @@ impl Shard {
         if !served.waiting.is_empty() || served.late_reads > 0 || now < served.direct_from {
             return None;
         }
-        let (token, location) = (Store::direct_token(number), located.location);
+        let (token, target) = (Store::direct_token(number), located.target);
         let io = Io::Read {
-            offset: location.offset,
+            offset: target.offset,
             len: cover(op.at, op.len.into()).1 as u32,
             data,
             crcs: Some(located.crc_u),
@@ -140,7 +140,7 @@ impl Shard {
             op: id,
             disk: disk.1,
             flight: self.mirror_of(id).begin_direct(disk.0, block),
-            location,
+            target,
             ticks: 0,
         };
         self.work.done_by(disk.1);
@@ -176,11 +176,11 @@ impl Shard {
         self.direct.free.push(number);
         match std::mem::replace(&mut self.direct.flights[number as usize], Flight::Free) {
             Flight::Awaited {
-                op, flight, location, ..
+                op, flight, target, ..
             } => {
                 self.mirror_of(op).end_direct(flight, true);
                 let found = self.locate(op, Some(flight.disk)).map(|(_, located)| located);
-                let unchanged = found.filter(|located| located.location == location);
+                let unchanged = found.filter(|located| located.target == target);
                 let Some((located, served)) = unchanged.zip(self.local_disks.store_mut(disk)) else {
                     return self.submit_read(op);
                 };

@@ -102,7 +102,7 @@ pub(crate) fn is_settled(state: &State, volume: &Volume) -> bool {
         || (0..volume.chunks.len() as u32).all(is_right)
             && volume
                 .columns
-                .all_homes()
+                .all_locations()
                 .all(|(home, _)| !state.leaves(home.disk))
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn read_directly<'a>(
         let read = mirror.direct_read(block, 1, Some(VolumeDisk(number)))?;
         let (store, disk) = local(uuid)?;
         let located = store.locate(&read.header, &read.span, read.view)?;
-        let bytes = disk.peek(located.location.offset);
+        let bytes = disk.peek(located.target.offset);
         let mut completion = Completion::new(Token(0), Ok(()));
         completion.crcs[0] = Crc::at(located.crc_u, 0).of(bytes);
         located.is_returned_by(&completion).then_some(bytes)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use unibody_dataplane::code::Scheme;
-use unibody_dataplane::columns::{Home, HomeState};
+use unibody_dataplane::columns::{Location, LocationState};
 use unibody_dataplane::config::{Code, Replica};
 use unibody_dataplane::ids::{DiskUuid, EXTENT};
 use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpKind};
@@ -42,10 +42,10 @@ impl Meter {
         let (config, scheme) = (&mut self.config, Scheme::TwoOne);
         config.config += 1;
         let home = |n| {
-            vec![Home {
+            vec![Location {
                 disk: disk(n),
                 scheme,
-                state: HomeState::New,
+                state: LocationState::New,
                 incarnation: config.config,
             }]
         };

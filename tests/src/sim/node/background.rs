@@ -141,7 +141,7 @@ impl World {
                 .store
                 .as_ref()?
                 .locate(&read.header, &read.span, read.view)?;
-            Some((node, located.location.offset))
+            Some((node, located.target.offset))
         };
         mirror.disks().zip(0..).filter_map(locate).collect()
     }

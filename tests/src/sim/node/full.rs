@@ -102,7 +102,7 @@ impl World {
             .control
             .volumes
             .values()
-            .flat_map(|volume| volume.columns.all_homes());
+            .flat_map(|volume| volume.columns.all_locations());
         self.may_be_full()
             && self.profile.damage != Damage::None
             && homes.any(|(home, _)| home.is_whole() && is_gone(home.disk))

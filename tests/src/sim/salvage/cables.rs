@@ -198,7 +198,7 @@ pub fn a_bad_sector_in_a_row_in_doubt_waits_for_the_old_column(seed: u64) {
     let mut homes = story
         .volume()
         .columns
-        .all_homes()
+        .all_locations()
         .map(|(home, _)| home.disk.0.0 as usize - 1);
     let away = homes
         .find(|&disk| disk != source && disk > 1)

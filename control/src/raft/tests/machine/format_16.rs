@@ -1,6 +1,6 @@
 //! The golden files of format 16. Never change them: a new format gets files of its own.
 
-use unibody_dataplane::columns::HomeState::{New, Refused, Unbuilt, Whole};
+use unibody_dataplane::columns::LocationState::{New, Refused, Unbuilt, Whole};
 use unibody_dataplane::config::{Change, Proposal};
 use unibody_dataplane::ids::{DiskUuid, Generation};
 use unibody_state::fixtures::{DISK, DISKS, add_disk, attach, create_volume};

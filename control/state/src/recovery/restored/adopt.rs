@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::code::Scheme;
-use unibody_dataplane::columns::{Home, HomeState};
+use unibody_dataplane::columns::{Location, LocationState};
 use unibody_dataplane::ids::CHUNK;
 use unibody_dataplane::replica::ChunkRef;
 
@@ -83,14 +83,14 @@ impl Found {
         self
     }
 
-    pub(crate) fn built_columns(&self) -> impl Iterator<Item = (u32, Home<Disk>)> {
+    pub(crate) fn built_columns(&self) -> impl Iterator<Item = (u32, Location<Disk>)> {
         self.columns
             .iter()
             .flat_map(|&(scheme, incarnation, ref columns)| {
-                let home = Home {
+                let home = Location {
                     disk: self.disk,
                     scheme,
-                    state: HomeState::Whole,
+                    state: LocationState::Whole,
                     incarnation,
                 };
                 columns.iter().map(move |&column| (column, home))
@@ -280,13 +280,13 @@ impl State {
         volume.chunks = Chunks::new(chunks, self.format);
         let columns = self.found_columns(&volume, found);
         let newest = columns
-            .all_homes()
+            .all_locations()
             .map(|(home, _)| *home)
             .max_by_key(|home| home.incarnation);
         if let Some(home) = newest.filter(|home| {
             volume
                 .columns
-                .all_homes()
+                .all_locations()
                 .all(|(old, _)| old.scheme != home.scheme)
         }) {
             // The code was set after the backup was made.

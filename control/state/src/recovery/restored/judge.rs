@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use unibody_dataplane::code::COLUMNS_MAX;
-use unibody_dataplane::columns::HomeState;
+use unibody_dataplane::columns::LocationState;
 use unibody_dataplane::ids::{CHUNK, Generation};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::stamp::Stamp;
@@ -227,7 +227,7 @@ impl Evidence {
                 .columns
                 .of_group(group)
                 .filter(|(_, home)| has_enough && !self.is_current(&home.disk));
-            outdated.extend(others.map(|(n, _)| (group.first + n as u32, HomeState::Unbuilt)));
+            outdated.extend(others.map(|(n, _)| (group.first + n as u32, LocationState::Unbuilt)));
             has_all &= has_enough;
         }
         volume.set_columns(&outdated);
@@ -333,7 +333,7 @@ impl State {
                 let columns = &mut volume.columns;
                 columns.extend((columns.len()..backup.columns.len()).map(|_| Vec::new()));
                 columns.change(missing, |column, homes| {
-                    *homes = backup.columns.homes(column).to_vec()
+                    *homes = backup.columns.locations(column).to_vec()
                 });
                 mismatch = mismatch.or(Some(Mismatch::History));
             }

@@ -76,7 +76,7 @@ fn only_columns_of_the_volume_are_placed_and_only_on_usable_disks() {
 fn a_whole_column_stays_until_its_successor_is_whole() {
     let mut state = coded(2);
     state.run(state.placing(TwoOne, &[(0, 4)]));
-    assert_eq!(state.homes(0), [(1, Whole), (4, Unbuilt)]);
+    assert_eq!(state.locations(0), [(1, Whole), (4, Unbuilt)]);
     assert_eq!(
         (
             state.load_of(1).columns_leaving,
@@ -86,15 +86,18 @@ fn a_whole_column_stays_until_its_successor_is_whole() {
     );
     for report in [NoRoom, Whole, New] {
         state.report(&[(0, report)]);
-        assert_eq!(state.homes(0), [(1, Whole), (4, NoRoom)]);
+        assert_eq!(state.locations(0), [(1, Whole), (4, NoRoom)]);
     }
     state.run(state.placing(TwoOne, &[(0, 5)]));
     state.run(disk_out(DiskUuid(1)));
-    assert_eq!(state.homes(0), [(1, Whole), (5, Unbuilt)]);
+    assert_eq!(state.locations(0), [(1, Whole), (5, Unbuilt)]);
     let forget = Command::ForgetDisk { disk: DiskUuid(1) };
     state.refusal(forget.clone());
     state.report(&[(0, Whole), (1, NoRoom)]);
-    assert_eq!([state.homes(0), state.homes(1)], [[(5, Whole)], [(2, Whole)]]);
+    assert_eq!(
+        [state.locations(0), state.locations(1)],
+        [[(5, Whole)], [(2, Whole)]]
+    );
     state.run(forget);
 }
 
@@ -117,8 +120,8 @@ fn a_successor_takes_over_from_a_column_that_is_gone() {
         state.run(state.placing(TwoOne, &[(0, 4)]));
         let incarnation = state.v().config;
         state.report(states);
-        assert_eq!(state.homes(0), [(4, then)]);
-        assert_eq!(state.v().columns.homes(0)[0].incarnation, incarnation);
+        assert_eq!(state.locations(0), [(4, then)]);
+        assert_eq!(state.v().columns.locations(0)[0].incarnation, incarnation);
     }
 }
 
@@ -132,8 +135,11 @@ fn a_column_whose_data_is_gone_is_built_again_in_a_new_incarnation() {
             None => state.report(&[(0, Unbuilt)]),
             Some(command) => state.run(command),
         }
-        assert_eq!([state.homes(0), state.homes(1)], [[(1, Unbuilt)], [(2, Whole)]]);
-        assert!(state.v().columns.homes(0)[0].incarnation > config && !state.v().is_full());
+        assert_eq!(
+            [state.locations(0), state.locations(1)],
+            [[(1, Unbuilt)], [(2, Whole)]]
+        );
+        assert!(state.v().columns.locations(0)[0].incarnation > config && !state.v().is_full());
     }
 }
 
@@ -144,7 +150,7 @@ fn the_loss_of_a_successor_costs_no_whole_column() {
         state.run(state.placing(TwoOne, &[(0, 4)]));
         state.run(command);
         state.build();
-        assert_eq!(state.homes(0), [(1, Whole), (4, NoRoom)]);
+        assert_eq!(state.locations(0), [(1, Whole), (4, NoRoom)]);
     }
 }
 
@@ -158,14 +164,17 @@ fn an_older_copy_of_a_column_is_used_only_if_it_is_needed_and_accepted() {
     let mut state = coded(2);
     assert!(state.alone_on(disk(2), |_| true).is_empty());
     state.run(accept(1));
-    assert_eq!((state.homes(0), state.v().generation), (vec![(1, Unbuilt)], 1));
+    assert_eq!(
+        (state.locations(0), state.v().generation),
+        (vec![(1, Unbuilt)], 1)
+    );
     assert_eq!(state.alone_on(disk(2), |_| true), [("v".into(), 2)].into());
     assert!(matches!(
         state.refusal(Command::DiskOlder(older(2))),
         Refused::LastCopy { .. }
     ));
     state.run(accept(2));
-    assert_eq!((state.homes(1), state.v().generation), (vec![(2, Whole)], 2));
+    assert_eq!((state.locations(1), state.v().generation), (vec![(2, Whole)], 2));
 }
 
 #[test]
@@ -175,7 +184,10 @@ fn a_new_group_comes_and_goes_as_a_whole() {
     for failure in [Some((5, NoRoom)), Some((3, Unbuilt)), None] {
         state.run(state.placing(TwoOne, &[(3, 1), (4, 2), (5, 4)]));
         state.report(&[(3, Whole)]);
-        assert_eq!([state.homes(3), state.homes(5)], [[(1, Whole)], [(4, New)]]);
+        assert_eq!(
+            [state.locations(3), state.locations(5)],
+            [[(1, Whole)], [(4, New)]]
+        );
         match failure {
             Some(failure) => state.report(&[(4, Whole), failure]),
             None => state.run(give_up(4)),

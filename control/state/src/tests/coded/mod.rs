@@ -6,7 +6,7 @@ mod layout;
 mod planner;
 mod restored;
 
-use unibody_dataplane::columns::HomeState::{self, New, Refused as NoRoom, Unbuilt, Whole};
+use unibody_dataplane::columns::LocationState::{self, New, Refused as NoRoom, Unbuilt, Whole};
 use unibody_dataplane::config::Change;
 use unibody_dataplane::ids::DiskUuid;
 
@@ -95,7 +95,7 @@ impl State {
         })
     }
 
-    fn report(&mut self, states: &[(u32, HomeState)]) {
+    fn report(&mut self, states: &[(u32, LocationState)]) {
         self.owner_proposes("v", Change::Columns(states.into()));
     }
 
@@ -106,9 +106,9 @@ impl State {
         ));
     }
 
-    fn homes(&self, column: u32) -> Vec<(u128, HomeState)> {
-        let homes = self.v().columns.homes(column).iter();
-        homes.map(|home| (home.disk.0.0, home.state)).collect()
+    fn locations(&self, column: u32) -> Vec<(u128, LocationState)> {
+        let locations = self.v().columns.locations(column).iter();
+        locations.map(|home| (home.disk.0.0, home.state)).collect()
     }
 
     fn load_of(&self, number: u128) -> Load {

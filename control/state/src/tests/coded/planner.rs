@@ -70,7 +70,7 @@ fn new_groups_give_each_disk_its_share_of_columns_and_some_parity() {
             .v()
             .columns
             .groups()
-            .flat_map(|group| state.homes(group.first + scheme.data()));
+            .flat_map(|group| state.locations(group.first + scheme.data()));
         assert_eq!(std::collections::BTreeSet::from_iter(parity).len(), 12);
     }
 }
@@ -113,13 +113,13 @@ fn a_column_is_rebuilt_once_its_disk_is_lost_and_k_others_can_be_read() {
     assert_eq!(plan(&state, &seen(&state, &[1, 2])), []);
     let lost = seen(&state, &[1, 5, 6]);
     state.apply_all(plan(&state, &lost));
-    assert_eq!(state.homes(0), [(1, Whole), (4, Unbuilt)]);
+    assert_eq!(state.locations(0), [(1, Whole), (4, Unbuilt)]);
     assert_eq!(plan(&state, &lost), []);
     state.apply_all(plan(&state, &seen(&state, &[1, 4, 6])));
-    assert_eq!(state.homes(0), [(1, Whole), (5, Unbuilt)]);
+    assert_eq!(state.locations(0), [(1, Whole), (5, Unbuilt)]);
     // The old disk is back, and the successor's is lost.
     state.apply_all(plan(&state, &seen(&state, &[5])));
-    assert_eq!(state.homes(0), [(1, Whole)]);
+    assert_eq!(state.locations(0), [(1, Whole)]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn an_old_scheme_is_healed_but_gets_no_new_group() {
     let mut state = coded(8);
     state.run(state.setting(code(FourOne)));
     assert_eq!(settle(&mut state, &[1]), 1 + 5);
-    assert_eq!(state.homes(3), []);
+    assert_eq!(state.locations(3), []);
     state.owner_proposes("v", Change::Lifted(vec![0]));
     settle(&mut state, &[1]);
     assert_eq!(shares(&state), [0, 2, 2, 2, 2, 2]);
@@ -233,7 +233,7 @@ proptest! {
             settle(&mut state, &[lost]);
             prop_assert_eq!((shares(&state).iter().sum::<u64>(), state.load_of(lost).columns), (columns, 0));
             let fits = crate::planner::classes::domains(&state, Some(class)) >= scheme.width() as usize;
-            for (home, _) in state.v().columns.all_homes() {
+            for (home, _) in state.v().columns.all_locations() {
                 prop_assert!(home.is_whole() && (!fits || state.class_of(home.disk) == class));
             }
         }

@@ -62,7 +62,7 @@ fn a_code_that_was_set_after_the_backup_is_adopted() {
     let there = group(TwoOne, 0, 20);
     let state = raised(mirrored(), &[], &there);
     assert_eq!(
-        [0, 1, 2].map(|n| state.homes(n)),
+        [0, 1, 2].map(|n| state.locations(n)),
         [1, 2, 3].map(|disk| [(disk, Whole)])
     );
     assert_eq!(state.v().layout.code, Some(TwoOne));
@@ -75,7 +75,7 @@ fn the_newest_built_home_of_a_column_is_adopted() {
     there.extend([(4, TwoOne, 0, 30, 31), (5, TwoOne, 1, 40, 0)]);
     let state = raised(coded(2), &[], &there);
     assert_eq!(
-        [0, 1, 2].map(|n| state.homes(n)),
+        [0, 1, 2].map(|n| state.locations(n)),
         [4, 2, 3].map(|disk| [(disk, Whole)])
     );
     there.retain(|&on| is_orphan(&state, on));
@@ -101,12 +101,12 @@ fn each_band_gets_its_newest_scheme() {
 fn fewer_than_k_columns_are_kept_and_their_group_is_never_new() {
     let there = [(2, TwoOne, 1, 20, 21)];
     let mut state = raised(mirrored(), &[], &there);
-    assert_eq!(state.homes(1), [(2, Whole)]);
+    assert_eq!(state.locations(1), [(2, Whole)]);
     assert!(!is_orphan(&state, there[0]));
     state.run(state.placing(TwoOne, &[(0, 1), (2, 3)]));
     state.report(&[(0, NoRoom)]);
     assert_eq!(
-        [0, 1, 2].map(|n| state.homes(n)),
+        [0, 1, 2].map(|n| state.locations(n)),
         [[(1, NoRoom)], [(2, Whole)], [(3, Unbuilt)]]
     );
 }
@@ -114,7 +114,10 @@ fn fewer_than_k_columns_are_kept_and_their_group_is_never_new() {
 #[test]
 fn a_column_is_awaited_only_on_an_absent_disk() {
     let state = raised(coded(2), &[1], &[(2, TwoOne, 1, 20, 21)]);
-    assert_eq!([state.homes(0), state.homes(2)], [vec![(1, Whole)], vec![]]);
+    assert_eq!(
+        [state.locations(0), state.locations(2)],
+        [vec![(1, Whole)], vec![]]
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Random commands of format 16, and the rules for changes of columns.
 
-use unibody_dataplane::columns::HomeState;
+use unibody_dataplane::columns::LocationState;
 
 use super::*;
 use crate::fixtures::named;
@@ -15,12 +15,12 @@ pub(super) enum Step {
     Place(Vec<(u32, u8)>),
     /// Follows the planner, while a disk is lost.
     Plan(u8),
-    Report(Vec<(u32, HomeState)>),
+    Report(Vec<(u32, LocationState)>),
     Lifted(u32),
 }
 
 pub(super) fn step() -> impl Strategy<Value = super::Step> {
-    use HomeState::*;
+    use LocationState::*;
     let code = || prop_oneof![4 => Just(Some(Scheme::TwoOne)), 1 => prop::option::of(prop::sample::select(&Scheme::ALL[..]))];
     let state = prop::sample::select(&[New, Whole, Unbuilt, Refused][..]);
     let step = prop_oneof![
@@ -100,11 +100,16 @@ pub(super) fn check_change(old: &crate::Volume, new: &crate::Volume, command: &C
             |state| matches!(change, Some(Change::Columns(states)) if states.contains(&(column, state)));
         let (then, now) = (old.columns.whole(column), new.columns.whole(column));
         assert!(
-            now.is_none() || now == then || is_reported(HomeState::Whole),
+            now.is_none() || now == then || is_reported(LocationState::Whole),
             "{command:?}: whole without being built"
         );
-        for home in new.columns.homes(column).iter().filter(|home| !home.is_whole()) {
-            let mut unbuilt = old.columns.homes(column).iter().filter(|was| !was.is_whole());
+        for home in new
+            .columns
+            .locations(column)
+            .iter()
+            .filter(|home| !home.is_whole())
+        {
+            let mut unbuilt = old.columns.locations(column).iter().filter(|was| !was.is_whole());
             let goes_on = unbuilt.any(|was| (was.disk, was.incarnation) == (home.disk, home.incarnation));
             assert!(
                 goes_on || home.incarnation > old.config,
@@ -119,7 +124,7 @@ pub(super) fn check_change(old: &crate::Volume, new: &crate::Volume, command: &C
                 *disk == was.disk.0
             }
             Command::AcceptOlder { disks, .. } => disks.iter().any(|older| older.disk == was.disk.0),
-            _ => is_reported(HomeState::Unbuilt),
+            _ => is_reported(LocationState::Unbuilt),
         };
         let is_lifted = matches!(change, Some(Change::Lifted(bands)) if bands.contains(&(column / 6)));
         if !old.columns.is_new(group) {

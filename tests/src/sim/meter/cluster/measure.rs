@@ -184,7 +184,7 @@ impl Rig {
                 .collect();
                 for target in lost
                     .iter()
-                    .filter_map(|(n, _)| volume.columns.homes(group.first + *n as u32).last())
+                    .filter_map(|(n, _)| volume.columns.locations(group.first + *n as u32).last())
                 {
                     traffic.add(&self.state, volume, &sources, target.disk, column);
                 }
