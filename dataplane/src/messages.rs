@@ -145,11 +145,11 @@ pub struct Verified {
 /// What a drill does to one volume. The default is nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsal {
-    /// The disks that the volume is cut off from.
-    pub cut: Vec<DiskUuid>,
+    /// The disks that the volume is isolated from.
+    pub isolated: Vec<DiskUuid>,
     /// They stop answering, instead of failing.
     pub is_silent: bool,
-    /// The cuts end after this time, unless they are renewed.
+    /// The isolations end after this time, unless they are renewed.
     pub lasts: Duration,
     /// See [`Mirror::hash_replicas`](crate::mirror::Mirror::hash_replicas).
     pub hash_pass: Option<u32>,

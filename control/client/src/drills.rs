@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use unibody_state::Cut;
+use unibody_state::Isolation;
 use unibody_state::planner::forecast::Traffic;
 use utoipa::ToSchema;
 
@@ -36,7 +36,7 @@ pub struct Step {
     /// The identities of the disks that fail. If any other disk or node fails meanwhile, the drill ends.
     pub disks: Vec<String>,
     /// How the drill's volumes are cut off from them.
-    pub cut: Cut,
+    pub cut: Isolation,
     /// The replicas of the drill's own volume on them are rebuilt elsewhere.
     pub rebuild: bool,
     /// A new number makes the owners hash all replicas.

@@ -20,7 +20,8 @@ pub const DRILL_VOLUMES_MAX: usize = 64;
 /// How the drill's volumes are cut off from the disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Cut {
+#[schema(as = Cut)]
+pub enum Isolation {
     /// They are not: the fault is over, or it is a real one.
     #[default]
     None,
@@ -37,7 +38,7 @@ pub struct DrillStep {
     /// The disks that fail. They are named until they are back.
     pub disks: BTreeSet<Disk>,
     /// How they are cut off.
-    pub cut: Cut,
+    pub cut: Isolation,
     /// The replicas of the drill's own volume on them are rebuilt elsewhere.
     pub rebuild: bool,
     /// The number of the pass in which the owners hash all replicas.
@@ -157,8 +158,8 @@ impl State {
                     return Err(Refused::Conflict(format!("the drill has ended: {why}")));
                 }
                 if let Some(step) = step {
-                    let cuts_anew = step.cut != Cut::None && drill.step.cut == Cut::None;
-                    if cuts_anew || !step.disks.is_subset(&drill.step.disks) {
+                    let isolates_anew = step.cut != Isolation::None && drill.step.cut == Isolation::None;
+                    if isolates_anew || !step.disks.is_subset(&drill.step.disks) {
                         let reasons = self.drill_refusals(&step.disks, |volume| drill.least_copies(volume));
                         if !reasons.is_empty() {
                             return Err(Refused::stored_conflict(reasons.join("; ")));

@@ -446,7 +446,7 @@ pub fn drilled(accepts_one_copy: bool) -> State {
 pub fn fault(disks: &[DiskUuid]) -> Command {
     let step = DrillStep {
         disks: disks.iter().copied().map(Disk).collect(),
-        cut: Cut::Failure,
+        cut: Isolation::Failure,
         rebuild: true,
         hash_pass: None,
     };

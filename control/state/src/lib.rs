@@ -52,7 +52,7 @@ pub use alerts::{
 pub use changed::Changed;
 pub use command::{BATCH_MAX, COMMAND_MAX, Command};
 pub use counts::{Load, Placed, VmCounts, VolumeCounts};
-pub use drill::{Cut, DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep};
+pub use drill::{DRILL_VOLUMES_MAX, Drill, DrillCommand, DrillStep, Isolation};
 pub use events::{EVENT_BYTES_MAX, EVENTS_KEPT, Event, EventKind};
 pub use formats::*;
 pub use ids::{DefinitionDigest, Disk, NodeId, hex_u128};

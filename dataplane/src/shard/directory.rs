@@ -136,7 +136,7 @@ impl Shard {
         };
         if route.is_some_and(is_it) {
             *route = None;
-            volume.cuts.down(uuid);
+            volume.isolations.down(uuid);
             volume.stalls.end(uuid, self.clock.now());
             self.directory.incomplete.insert(index);
             self.with_mirror(index, |mirror, out| mirror.disk_down(uuid, out));
@@ -158,7 +158,7 @@ impl Shard {
             let route = &mut volume.routes[number];
             // Keep an existing route even if the disk moved here from another node. The mirror must first see the disk
             // go down, because it may have a new boot that needs a seal.
-            if route.is_some() || volume.cuts.has(uuid) {
+            if route.is_some() || volume.isolations.has(uuid) {
                 continue;
             }
             if let Some(up) = self.directory.find(uuid) {

@@ -18,9 +18,9 @@
 mod address;
 mod clock;
 mod command;
-mod cuts;
 mod directory;
 mod disk_activity;
+mod isolations;
 mod lease;
 mod links;
 mod local_disks;

@@ -230,7 +230,7 @@ impl Shard {
     fn abandon(&mut self, index: VolumeIndex, disk: mirror::VolumeDisk) {
         let volume = self.volumes.get_mut(index).expect("a volume with effects exists");
         let uuid = volume.mirror.disk(disk);
-        if volume.cuts.abandoned(uuid, volume.mirror.outstanding(uuid)) {
+        if volume.isolations.abandoned(uuid, volume.mirror.outstanding(uuid)) {
             return;
         }
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
@@ -282,7 +282,8 @@ impl Shard {
         .pack();
         let volume = self.volumes.get_mut(index).expect("the sending volume exists");
         match volume.routes.get(usize::from(disk.0)).copied().flatten() {
-            Some(_) if !volume.cuts.is_empty() && volume.cuts.drops(volume.mirror.disk(disk)) => {}
+            Some(_) if !volume.isolations.is_empty() && volume.isolations.drops(volume.mirror.disk(disk)) => {
+            }
             Some(Route::Near(disk, boot)) => self.route(tag, (disk, boot), header, request),
             Some(Route::Far { link, disk, stay }) => {
                 if !self.send_far(tag, index, (link, disk, stay), *header, *request) {

@@ -93,7 +93,7 @@ impl Shard {
         while let Some(&index) = self.schedule.awake.get(position) {
             self.stats.ticks += 1;
             self.tell_disk_activity(index);
-            self.watch_cuts(index);
+            self.watch_isolations(index);
             self.watch_stalls(index);
             let ends = self.queues.is_stopping(index);
             self.with_mirror(index, |mirror, out| {
@@ -108,8 +108,9 @@ impl Shard {
             if let Some(at) = volume.awake.due.take() {
                 self.schedule.due.remove(&(at, index));
             }
-            // A request that waits for buffers is in flight, but has not reached the mirror yet. Cuts and stalls end at a tick.
-            let is_idle = volume.names.in_flight() == 0 && volume.cuts.is_empty() && volume.stalls.are_over();
+            // A request that waits for buffers is in flight, but has not reached the mirror yet. Isolations and stalls end at a tick.
+            let is_idle =
+                volume.names.in_flight() == 0 && volume.isolations.is_empty() && volume.stalls.are_over();
             let rests = is_idle.then(|| volume.mirror.rests_until());
             match rests.flatten().filter(|&until| until > now) {
                 Some(until) => {

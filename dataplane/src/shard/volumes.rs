@@ -12,8 +12,8 @@ use crate::pace::Guest;
 use crate::waits::Waits;
 
 use super::Shard;
-use super::cuts::Cuts;
 use super::directory::Route;
+use super::isolations::Isolations;
 use super::ops::Names;
 use super::schedule::Awake;
 use super::stalls::Stalls;
@@ -36,7 +36,7 @@ pub(super) struct Volume {
     pub(super) gate: Gate,
     /// For each disk of the mirror's table, the route to it.
     pub(super) routes: Vec<Option<Route>>,
-    pub(super) cuts: Cuts,
+    pub(super) isolations: Isolations,
     pub(super) stalls: Stalls,
     /// The cuts of snapshots that are not stable yet, and whom to tell.
     pub(super) stable_cuts: Vec<(Version, mpsc::Sender<()>)>,
@@ -115,7 +115,7 @@ impl Shard {
             names: Names::new(VOLUME_OPS),
             gate: Gate::new(&self.pacing.pressure.neighbours),
             routes: Vec::new(),
-            cuts: Cuts::default(),
+            isolations: Isolations::default(),
             stalls: Stalls::default(),
             stable_cuts: Vec::new(),
             guest: Guest::default(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use unibody_dataplane::frontend::{DeviceConfig, Export};
 use unibody_dataplane::ids::VolumeId;
 use unibody_dataplane::plane::{Rehearsal, VolumeIndex};
-use unibody_state::{Command, Cut, Drill, Named, NodeId, SalvageCommand, State, Volume};
+use unibody_state::{Command, Drill, Isolation, Named, NodeId, SalvageCommand, State, Volume};
 
 use super::avoid::spare_disks;
 use super::exports::{self, Sessions};
@@ -17,7 +17,7 @@ use crate::agent::input::Input;
 use crate::error::NodeError;
 use crate::vm_host::VmDisk;
 
-/// Cuts end by themselves after this time without a renewal, as when there is no leader to end a drill.
+/// Isolations end by themselves after this time without a renewal, as when there is no leader to end a drill.
 const CUT_LASTS: Duration = Duration::from_secs(60);
 
 /// What this node proposes after a volume was detached from it.
@@ -165,18 +165,18 @@ impl Attachment {
             return;
         }
         let mut rehearsal = drill.map_or_else(Rehearsal::default, |Drill { step, .. }| Rehearsal {
-            cut: step
+            isolated: step
                 .disks
                 .iter()
-                .filter(|_| step.cut != Cut::None)
+                .filter(|_| step.cut != Isolation::None)
                 .map(|disk| disk.0)
                 .collect(),
-            is_silent: step.cut == Cut::Silence,
+            is_silent: step.cut == Isolation::Silence,
             lasts: CUT_LASTS,
             hash_pass: step.hash_pass,
         });
         if self.is_avoiding {
-            rehearsal.cut.extend(spare);
+            rehearsal.isolated.extend(spare);
             rehearsal.lasts = CUT_LASTS;
         }
         context.plane.rehearse(self.index, rehearsal);

@@ -86,7 +86,7 @@ impl Shard {
         let volume = self
             .volumes
             .get(op.volume)
-            .filter(|volume| volume.cuts.is_empty())?;
+            .filter(|volume| volume.isolations.is_empty())?;
         let read = volume
             .mirror
             .direct_read(from / BLOCK as u64, len / BLOCK as u64, on)?;

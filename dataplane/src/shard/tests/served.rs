@@ -153,7 +153,7 @@ pub(super) fn commit(scene: &mut Scene, volume: VolumeIndex, config: &mut Volume
 }
 
 #[test]
-fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
+fn an_isolation_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
     for (is_silent, is_lifted) in [(false, true), (true, true), (true, false)] {
         let mut served = Served::new(2);
         let writes = |served: &Served| {
@@ -168,12 +168,12 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
                 .writes
         };
         let state = |served: &Served| served.config.chunks[0][1].state;
-        let cut = |seconds| {
-            let (cut, lasts) = (vec![up(2, 1).uuid], Duration::from_secs(seconds));
+        let isolate = |seconds| {
+            let (isolated, lasts) = (vec![up(2, 1).uuid], Duration::from_secs(seconds));
             Command::Rehearse(
                 VOLUME,
                 crate::messages::Rehearsal {
-                    cut,
+                    isolated,
                     is_silent,
                     lasts,
                     hash_pass: None,
@@ -181,14 +181,14 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
             )
         };
         let before = writes(&served);
-        served.scene.shard.command(cut(3_600));
+        served.scene.shard.command(isolate(3_600));
         served.offer(true, 2 * BLOCK);
         served.until(Served::is_answered);
         assert_eq!((writes(&served), state(&served)), (before, ReplicaState::Stale));
         served.scene.shard.command(if is_lifted {
             Command::Rehearse(VOLUME, Default::default())
         } else {
-            cut(1)
+            isolate(1)
         });
         served.until(|served| state(served) == ReplicaState::InSync);
         let copied = served

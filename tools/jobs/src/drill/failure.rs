@@ -10,7 +10,7 @@ use unibody_client::drills::Step;
 use unibody_client::layout::{LayoutChange, NewLayout};
 use unibody_client::local_request::{Fault, LocalRequest};
 use unibody_dataplane::ids::CHUNK;
-use unibody_state::Cut;
+use unibody_state::Isolation;
 use unibody_state::planner::forecast;
 
 use super::bound::{Coded, Placement, Rates, Rebuild, bound};
@@ -223,9 +223,9 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
     session.pass_phase()?;
 
     let cut = match kind {
-        _ if demo.is_some() => Cut::None,
-        Kind::Network => Cut::Silence,
-        _ => Cut::Failure,
+        _ if demo.is_some() => Isolation::None,
+        Kind::Network => Isolation::Silence,
+        _ => Isolation::Failure,
     };
     let step = |cut, rebuild| Step {
         disks: disks.clone(),
@@ -274,7 +274,7 @@ pub(super) fn run(session: &mut Session, mut demo: Option<&mut dyn Machines>) ->
         session.set_rate(session.rate);
     }
     let mut restore = |session: &mut Session| {
-        session.set(step(Cut::None, false))?;
+        session.set(step(Isolation::None, false))?;
         demo.iter_mut()
             .try_for_each(|demo| for_real(session, &mut **demo, false))?;
         session.mark(format!("{} is put back", session.plan.victim));

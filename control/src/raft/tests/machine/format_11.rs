@@ -2,7 +2,7 @@
 
 use unibody_dataplane::ids::DiskUuid;
 use unibody_state::fixtures::{add_disk, create_volume};
-use unibody_state::{Command, Cut, Disk, DrillCommand, DrillStep, NodeId};
+use unibody_state::{Command, Disk, DrillCommand, DrillStep, Isolation, NodeId};
 
 use super::{add_node, check_golden_files};
 
@@ -16,7 +16,7 @@ fn commands() -> Vec<Command> {
     };
     let step = DrillStep {
         disks: [Disk(disks[0])].into(),
-        cut: Cut::Silence,
+        cut: Isolation::Silence,
         rebuild: true,
         hash_pass: Some(2),
     };
