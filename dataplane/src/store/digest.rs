@@ -84,7 +84,7 @@ impl Store {
         let (slot, beneath) = (state.slot_at(extent, epoch), state.slot_at(extent, below));
         let mut digest = ExtentDigest::default();
         // Each record's page is waited for once, so that two pages need not be cached at the same time.
-        if is_suspect && beneath != ABSENT && self.ops[id].rest == 0 {
+        if is_suspect && beneath != ABSENT && !self.ops[id].has_looked_beneath {
             let above = self
                 .load_record(id, beneath & !EMPTY, chunk, extent, below, out)?
                 .above;
@@ -92,7 +92,8 @@ impl Store {
             op.next_epoch = op
                 .next_epoch
                 .max(if above < limit { above } else { Version::ZERO });
-            (op.rest, op.epoch) = (1, above);
+            op.has_looked_beneath = true;
+            op.epoch = above;
         }
         if slot != ABSENT {
             let record = self.load_record(id, slot & !EMPTY, chunk, extent, epoch, out)?;
@@ -109,7 +110,9 @@ impl Store {
             digest.unreadable = digest.bad;
         }
         let op = &mut self.ops[id];
-        (op.rest, op.epoch, op.next_epoch) = (0, Version::ZERO, op.next_epoch.max(below));
+        op.has_looked_beneath = false;
+        op.epoch = Version::ZERO;
+        op.next_epoch = op.next_epoch.max(below);
         Some((digest, slot & !EMPTY))
     }
 

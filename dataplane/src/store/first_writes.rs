@@ -170,9 +170,9 @@ impl Store {
             return true;
         }
         if record.first & blocks != 0 {
-            let flushed = std::mem::take(&mut self.ops[id].rest);
+            let flushed = std::mem::take(&mut self.ops[id].flushed_first);
             if flushed == 0 {
-                self.ops[id].rest = record.first & !bad & !self.ops.being_written(id);
+                self.ops[id].flushed_first = record.first & !bad & !self.ops.being_written(id);
                 self.wait_flush(id, 0, Step::Begin);
                 return false;
             }

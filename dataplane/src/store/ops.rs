@@ -134,8 +134,12 @@ pub(super) struct Op {
     pub(super) holes: BlockMask,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
-    /// A read: the blocks that no record has known so far. A change: the first writes that it has flushed.
-    pub(super) rest: BlockMask,
+    /// A read has found no record that knows these blocks so far.
+    pub(super) absent: BlockMask,
+    /// A change has waited for a flush of these first writes.
+    pub(super) flushed_first: BlockMask,
+    /// A digest has loaded the record beneath that of its present extent.
+    pub(super) has_looked_beneath: bool,
     /// A write: the blocks that it has marked as first writes.
     pub(super) marks: BlockMask,
     /// A digest: the next epoch, as far as it is known.
@@ -277,7 +281,9 @@ impl Ops {
             holes: 0,
             bad: 0,
             lost: 0,
-            rest: 0,
+            absent: 0,
+            flushed_first: 0,
+            has_looked_beneath: false,
             marks: 0,
             next_epoch: Version::ZERO,
             expected: Crcs::default(),
@@ -347,7 +353,8 @@ impl Ops {
         (op.slot, op.copy, op.may_carry, op.crc_u) = (NIL, NIL, false, 0);
         op.holes = 0;
         op.bad = 0;
-        (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
+        (op.lost, op.absent, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
+        (op.flushed_first, op.has_looked_beneath) = (0, false);
         op.found = Crcs::default();
         (op.cursor, op.early, op.reclaim) = (0, Early::No, Reclaim::No);
         op.in_doubt = false;

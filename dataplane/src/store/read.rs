@@ -143,7 +143,7 @@ impl Store {
         let op = &self.ops[id];
         let reply = Reply::Read {
             holes: op.holes,
-            absent: op.rest,
+            absent: op.absent,
             bad: op.bad,
             lost: op.lost,
             crcs: op.found,

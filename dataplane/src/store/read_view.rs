@@ -31,12 +31,12 @@ impl Store {
             }
             self.counters.reads += 1;
             let op = &mut self.ops[id];
-            (op.cursor, op.rest, op.epoch, op.next_epoch) = (1, span.mask(), HEAD, Version::ZERO);
+            (op.cursor, op.absent, op.epoch, op.next_epoch) = (1, span.mask(), HEAD, Version::ZERO);
         }
         let suspect = self.tables.chunks[place as usize].entry.suspect;
         let is_suspect = suspect >> (usize::from(extent) / EXTENTS_PER_REGION) & 1 == 1;
         while let Some((epoch, slot)) =
-            self.shown((place, extent), &view, self.ops[id].epoch, self.ops[id].rest)
+            self.shown((place, extent), &view, self.ops[id].epoch, self.ops[id].absent)
         {
             let Some(frame) = self.find_page(id, slot, out) else {
                 let upper = self.tables.chunks[place as usize].uppers.get(extent, epoch);
@@ -49,8 +49,12 @@ impl Store {
                 return self.fail(Failure::MetadataRead, out);
             };
             let (image, op) = (record.image, &mut self.ops[id]);
-            let (valid, zero, lost) = (image.valid & op.rest, image.zero & op.rest, image.lost & op.rest);
-            (op.epoch, op.rest) = (epoch, op.rest & !image.known());
+            let (valid, zero, lost) = (
+                image.valid & op.absent,
+                image.zero & op.absent,
+                image.lost & op.absent,
+            );
+            (op.epoch, op.absent) = (epoch, op.absent & !image.known());
             if crate::code::is_column(span.chunk.key.layer) {
                 op.next_epoch = image.version;
             }
@@ -80,12 +84,12 @@ impl Store {
         let is_given_up = is_unknown && !self.in_doubt(place, extent);
         let op = &mut self.ops[id];
         if is_unknown {
-            op.lost |= if is_given_up { op.rest } else { 0 };
-            op.bad |= std::mem::take(&mut op.rest);
+            op.lost |= if is_given_up { op.absent } else { 0 };
+            op.bad |= std::mem::take(&mut op.absent);
         }
-        op.holes |= op.rest;
+        op.holes |= op.absent;
         if matches!(view, View::All | View::Epoch(_)) {
-            op.rest = 0;
+            op.absent = 0;
         }
         op.step = Step::Under;
         if op.ios == 0 {
