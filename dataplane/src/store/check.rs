@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
+use super::codec::{ChunkState, ExtentRecord, RECORD, RECORDS_PER_PAGE, Record};
 use super::findings::Findings;
 pub use super::findings::{FINDINGS_MAX, Finding};
 use super::layout::Layout;
@@ -167,40 +167,12 @@ fn walk(
             let region = usize::from(record.extent) / EXTENTS_PER_REGION;
             let doubtful =
                 (entry.dirty | entry.in_doubt) >> region & 1 == 1 || entry.state == ChunkState::Dropping;
-            let offset = loaded.layout.block_at(slot, 0);
-            if record.image.valid == 0 && (doubtful || io.known_zero(offset, EXTENT as u64)) {
-                continue;
-            }
-            let whole = readable(io.read(offset, &mut data))?;
-            for (b, block) in data.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
-                let valid = record.image.valid >> b & 1 == 1;
-                if !valid && doubtful {
-                    continue;
-                }
-                report.blocks += u64::from(valid);
-                let offset = offset + (b * BLOCK) as u64;
-                let (chunk, extent, b) = (record.chunk, record.extent, b as u8);
-                if !whole && !readable(io.read(offset, block))? {
-                    findings.push(Finding::Unreadable { offset });
-                } else if !valid {
-                    if *block != ZERO {
-                        findings.push(Finding::Hole {
-                            chunk,
-                            extent,
-                            block: b,
-                        });
-                    }
-                } else if record.image.sum(b.into()).0.of(block) == record.image.crcs[usize::from(b)] {
-                } else if doubtful {
-                    report.in_doubt += 1;
-                } else {
-                    findings.push(Finding::Block {
-                        chunk,
-                        extent,
-                        block: b,
-                    });
-                }
-            }
+            let slot = UsedSlot {
+                offset: loaded.layout.block_at(slot, 0),
+                record: &record,
+                doubtful,
+            };
+            used_slot(io, slot, &mut data, report, findings)?;
         }
         for run in free.chunk_by(|a, b| a + 1 == *b) {
             free_slots(io, &loaded.layout, run, &mut data, findings)?;
@@ -232,6 +204,63 @@ fn readable(read: Result<(), IoError>) -> Result<bool, IoError> {
         Err(IoError::Media) => Ok(false),
         Err(e) => Err(e),
     }
+}
+
+/// A slot that holds an extent.
+struct UsedSlot<'a> {
+    offset: u64,
+    record: &'a ExtentRecord,
+    /// A crash may have torn its blocks, or it is being dropped.
+    doubtful: bool,
+}
+
+/// Checks the blocks of an extent against its record.
+fn used_slot(
+    io: &mut dyn BlockIo,
+    slot: UsedSlot<'_>,
+    data: &mut [u8],
+    report: &mut CheckReport,
+    findings: &mut Findings,
+) -> Result<(), IoError> {
+    let UsedSlot {
+        offset,
+        record,
+        doubtful,
+    } = slot;
+    if record.image.valid == 0 && (doubtful || io.known_zero(offset, EXTENT as u64)) {
+        return Ok(());
+    }
+    let whole = readable(io.read(offset, data))?;
+    for (b, block) in data.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
+        let valid = record.image.valid >> b & 1 == 1;
+        if !valid && doubtful {
+            continue;
+        }
+        report.blocks += u64::from(valid);
+        let offset = offset + (b * BLOCK) as u64;
+        let (chunk, extent, b) = (record.chunk, record.extent, b as u8);
+        if !whole && !readable(io.read(offset, block))? {
+            findings.push(Finding::Unreadable { offset });
+        } else if !valid {
+            if *block != ZERO {
+                findings.push(Finding::Hole {
+                    chunk,
+                    extent,
+                    block: b,
+                });
+            }
+        } else if record.image.sum(b.into()).0.of(block) == record.image.crcs[usize::from(b)] {
+        } else if doubtful {
+            report.in_doubt += 1;
+        } else {
+            findings.push(Finding::Block {
+                chunk,
+                extent,
+                block: b,
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a run of free slots is zero. Ranges that were never written or were deallocated are not read.

@@ -12,6 +12,7 @@ use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::checksum::{self, Crc};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, EXTENTS_PER_REGION, Version};
+use crate::memory::Payload;
 use crate::replica::{Reply, Request, Status};
 
 fn blocks(mask: BlockMask) -> impl Iterator<Item = usize> {
@@ -73,14 +74,9 @@ impl Store {
         let Some(frames) = self.find_both_pages(id, [from, to], out) else {
             return;
         };
+        let epoch_of_from = if is_alone { older } else { epoch };
         let (Some(new), Some(old)) = (
-            self.extent_record(
-                frames[0],
-                from,
-                &chunk,
-                extent,
-                if is_alone { older } else { epoch },
-            ),
+            self.extent_record(frames[0], from, &chunk, extent, epoch_of_from),
             self.extent_record(frames[1], to, &chunk, extent, older),
         ) else {
             return self.fail(Failure::MetadataRead, out);
@@ -90,15 +86,11 @@ impl Store {
             return;
         };
         let (page, kept) = (self.carry.page(at), image.valid & !write);
-        let mut fits = write == (if from == to { 0 } else { new.image.valid })
+        let is_plain_data = self.copy_to_carry(data, write, page);
+        let fits = write == (if from == to { 0 } else { new.image.valid })
             && kept & !old.image.valid == 0
-            && blocks(kept).all(|b| old.image.sum(b) == image.sum(b));
-        for (b, page) in blocks(write).zip(page..) {
-            let copy = self.arena.bytes_mut(page, 1);
-            // SAFETY: the sender keeps the payload until the reply, and no other operation has this page.
-            unsafe { checksum::gather(data.advance(b * BLOCK), BLOCK, copy.as_mut_ptr()) };
-            fits &= !looks_like_header(copy);
-        }
+            && blocks(kept).all(|b| old.image.sum(b) == image.sum(b))
+            && is_plain_data;
         if !fits {
             return self.refuse(id, Status::Invalid, out);
         }
@@ -117,31 +109,44 @@ impl Store {
         };
         if epoch != older {
             self.first_writes.forget(to);
-            need = self.change_record(
-                id,
-                frames[1],
-                to,
-                Record::Extent(ExtentRecord {
-                    image,
-                    epoch,
-                    first: 0,
-                    ..new
-                }),
-            );
+            let merged = ExtentRecord {
+                image,
+                epoch,
+                first: 0,
+                ..new
+            };
+            need = self.change_record(id, frames[1], to, Record::Extent(merged));
             wipe.blocks = (old.image.valid | old.image.lost) & !image.valid;
             // Zeros of the whole slot deallocate it.
             if wipe.blocks == BlockMask::MAX {
                 self.ops[id].epoch = epoch;
             }
         }
-        for (b, page) in blocks(write).zip(page..) {
-            let (block, crc) = (b as u8, Crc::U.of(self.arena.bytes(page, 1)));
-            self.journal
-                .append(&mut self.arena, &Entry::Carried { slot: to, block, crc });
-        }
+        self.journal_copies(to, write, page);
         self.counters.installs += 1;
         self.ops[id].wipe = wipe;
         self.enqueue(id, to, need, (at, count));
+    }
+
+    /// Copies these blocks of a merge's data to the pages from `first_page` on. Returns false if one looks like a journal block.
+    fn copy_to_carry(&mut self, data: Payload, write: BlockMask, first_page: usize) -> bool {
+        let mut is_plain_data = true;
+        for (b, page) in blocks(write).zip(first_page..) {
+            let copy = self.arena.bytes_mut(page, 1);
+            // SAFETY: the sender of the merge keeps the payload until the reply, and no other operation has this page.
+            unsafe { checksum::gather(data.advance(b * BLOCK), BLOCK, copy.as_mut_ptr()) };
+            is_plain_data &= !looks_like_header(copy);
+        }
+        is_plain_data
+    }
+
+    /// Adds an entry to the journal for each of those copies, which go to this slot.
+    fn journal_copies(&mut self, slot: u32, write: BlockMask, first_page: usize) {
+        for (b, page) in blocks(write).zip(first_page..) {
+            let (block, crc) = (b as u8, Crc::U.of(self.arena.bytes(page, 1)));
+            self.journal
+                .append(&mut self.arena, &Entry::Carried { slot, block, crc });
+        }
     }
 
     /// The frames of the records of two slots. Returns `None` and parks the operation unless both are loaded. One merge at a time pins

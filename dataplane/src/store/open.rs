@@ -14,7 +14,9 @@ use super::background::Background;
 use super::cache::{Cache, FRAMES_MIN};
 use super::carry::{self, Carry};
 use super::checkpoint::{self, Checkpoint};
-use super::codec::{CheckpointHeader, ChunkState, FORMAT_LOG, NO_WINDOW, RECORDS_PER_PAGE, WINDOWS};
+use super::codec::{
+    CheckpointHeader, ChunkState, FORMAT_LOG, LogPlace, NO_WINDOW, RECORDS_PER_PAGE, WINDOWS,
+};
 use super::commit::{commit, place_log, reserve_log, write_carried, zero_windows};
 use super::findings::{Finding, Findings};
 use super::flush::Flusher;
@@ -197,63 +199,17 @@ impl Store {
         options: &OpenOptions,
     ) -> Result<(Store, OpenReport), OpenError> {
         let mut findings = Findings::default();
-        let mut logged = Logged::Unwritten;
-        let (mut loaded, mut scanned, mut memory) = read_metadata(io, options, logged, &mut findings)?;
-        if (loaded.header.log.is_some() || loaded.pages_in_reach() < loaded.layout.record_pages)
-            && scanned.damaged()
-        {
-            drop((loaded, scanned, memory));
-            (logged, findings) = (Logged::All, Findings::default());
-            (loaded, scanned, memory) = read_metadata(io, options, logged, &mut findings)?;
-        }
-        let age = |loaded: &Loaded| loaded.age(options.recorded, options.accepted);
-        // The second pass finds the same damage, or the opening ends.
+        let Metadata {
+            mut loaded,
+            mut scanned,
+            mut cache,
+            arena,
+            logged,
+        } = read_steadily(io, options, &mut findings)?;
         let has_bad_records = scanned.damaged();
-        if loaded.rot || io.gave_up || has_bad_records || age(&loaded) != Age::Current {
-            let seen = |loaded: &Loaded, scanned: &Scanned| {
-                let journal = (
-                    loaded.rot,
-                    loaded.both_headers,
-                    loaded.replayed,
-                    loaded.next_sequence,
-                );
-                (loaded.header, journal, scanned.digest())
-            };
-            let first = seen(&loaded, &scanned);
-            drop((loaded, scanned, memory));
-            io.restart();
-            (loaded, scanned, memory) = read_metadata(io, options, logged, &mut Findings::default())?;
-            if seen(&loaded, &scanned) != first {
-                // The two passes differ, so the fault is transient. Another attempt may read more.
-                return Err(OpenError::Io(IoError::Media));
-            }
-        }
-        if loaded.header.boot == options.boot.0 {
-            return Err(OpenError::BootReused);
-        }
         let found = loaded.position();
-        let age = age(&loaded);
-        match age {
-            Age::Current => {}
-            Age::Accepted if !loaded.has_rotten_end(options.recorded) => {}
-            _ if planted::on(Bug::OldCopyOpened) => {}
-            Age::Older(_) if planted::on(Bug::OldCopyCreeps) => {}
-            Age::Older(recorded) => return Err(OpenError::Older { found, recorded }),
-            Age::Accepted | Age::Damaged => {
-                findings.push(Finding::Behind {
-                    found,
-                    recorded: options.recorded,
-                });
-                (loaded.rot, loaded.is_journal_cut) = (true, true);
-            }
-        }
-        let mut mark = vec![0; BLOCK];
-        match io.read(loaded.layout.mark, &mut mark) {
-            // A block that cannot be read may be a mark.
-            Err(IoError::Media) => mark.fill(0xff),
-            read => read?,
-        }
-        let power = loss_mark::power_cycle(&mark, &loaded.seed, options.power);
+        let age = judge_age(&mut loaded, options, &mut findings)?;
+        let power = read_power_cycle(io, &loaded, options)?;
         // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
         // that reflect them are written.
         io.flush()?;
@@ -261,8 +217,6 @@ impl Store {
         if !loaded.is_journal_cut {
             write_carried(io, &loaded)?;
         }
-        let (mut cache, arena) = memory;
-        let frames = cache.frames();
         let is_damaged = loaded.rot || loaded.is_log_damaged || has_bad_records || logged == Logged::All;
         // The log goes on if its pages can stay in memory. Otherwise they are written, and it begins anew.
         let log_goes_on = loaded.header.log.is_some() && !is_damaged && scanned.has_frames;
@@ -272,206 +226,57 @@ impl Store {
         }
         if has_bad_records {
             // Its pages would lack the quarantines.
-            cache = Cache::new(frames, loaded.layout.record_pages);
+            cache = Cache::new(cache.frames(), loaded.layout.record_pages);
         }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
-        let mut report = OpenReport {
-            found,
-            clean: loaded.header.clean,
-            previous_boot: BootId(loaded.header.boot),
-            previous_power: PowerId(loaded.header.power),
-            replayed_blocks: loaded.replayed,
-            pages_home: scanned.changed_pages.len() as u64,
-            extents: scanned.extents,
-            ..OpenReport::default()
-        };
-        let mut dropping = 0;
-        // If only records are damaged, the extent counts in the chunk table show which chunks are affected. All chunks
-        // are in doubt if the tables may be outdated, or if there is a stray record, since other records may then be
-        // old too.
-        let doubted = loaded.rot || scanned.has_strays();
-        let (mut missed, mut missing) = (doubted, 0);
-        for (chunk, place) in scanned.tables.chunks.iter_mut().zip(0..) {
-            let found = chunk.extents_found();
-            let entry = &mut chunk.entry;
-            if entry.state == ChunkState::Free {
-                continue;
-            }
-            if report.damage.len() < DAMAGE_MAX {
-                let (there, expected) = (entry.chunk.key, entry.extents);
-                if found != expected {
-                    report.damage.push(format!(
-                        "chunk {} of volume {} (layer {}) has {found} extents and should have {expected}: \
-                         what is missing comes from another copy, or is lost",
-                        there.chunk, there.volume.0, there.layer.0
-                    ));
-                } else if entry.suspect != 0 && entry.state == ChunkState::Live {
-                    // Report it again: the boot that found the damage may have ended before its report was read.
-                    let chunk = entry.chunk;
-                    report.damage.push(Finding::Suspect { chunk }.to_string());
-                }
-            }
-            if doubted || found != entry.extents {
-                if found != entry.extents {
-                    missed = true;
-                    missing += u64::from(entry.extents.saturating_sub(found));
-                }
-                entry.extents = found;
-                (entry.suspect, entry.in_doubt) = (u64::MAX, u64::MAX);
-            }
-            let crashed = if loaded.header.clean { 0 } else { entry.dirty };
-            let may_be_torn = entry.in_doubt | crashed;
-            entry.in_doubt |= entry.dirty;
-            entry.dirty = 0;
-            if age == Age::Accepted {
-                // Other replicas may be from other points in time: they are compared before any read.
-                entry.in_doubt = u64::MAX;
-                if entry.standing == Some(0) {
-                    // The replica was not in sync then, but counts as in sync from now on: blocks for which it has no
-                    // data are unknown.
-                    entry.suspect = u64::MAX;
-                }
-                // The replica was in sync then, and may have missed many writes since.
-                entry.standing = Some(0);
-            }
-            chunk.recent = super::recent::Recent::at_opening(entry.standing);
-            chunk.untorn = entry.in_doubt & !(may_be_torn | entry.suspect);
-            if *entry != loaded.chunks[place as usize] {
-                scanned.tables.changed_chunks.note(place);
-            }
-            dropping += usize::from(entry.state == ChunkState::Dropping);
-            report.chunks += 1;
-            report.in_doubt_regions += u64::from(entry.in_doubt.count_ones());
-            report.suspect |= entry.suspect != 0;
-        }
-        report.suspect |= doubted;
+        let mut report = OpenReport::of(&loaded, &scanned, found);
+        let doubts = doubt_chunks(&loaded, &mut scanned, age, &mut report);
         // Add the findings after the chunk messages, because damaged records alone could fill the list.
         let room = DAMAGE_MAX - report.damage.len();
         let sentences = findings.kept.iter().take(room).map(ToString::to_string);
         report.damage.extend(sentences);
         // If records are missing, any slot without one may hold the bytes of an extent.
-        let zeroed = if missed { 0 } else { loaded.header.zeroed };
+        let zeroed = if doubts.missed { 0 } else { loaded.header.zeroed };
         zero_windows(io, &loaded, &scanned.slots)?;
-        let area = 1 - loaded.area;
         let so_far = Position {
             journal: loaded.next_sequence,
             ..found
         };
-        let leaps = matches!(age, Age::Accepted | Age::Damaged);
-        let next = so_far.next(options.recorded, leaps);
-        let (sequence, tail) = (next.checkpoint, next.journal);
-        let tail_hash = loaded.seed.chain_start(options.boot.0, tail);
+        let next = so_far.next(options.recorded, matches!(age, Age::Accepted | Age::Damaged));
         let wants_log = options.upgrade || loaded.layout.superblock.format >= FORMAT_LOG;
-        let mut log = loaded.header.log;
-        let mut next_checkpoint = (area, sequence);
-        if let Some(log) = &mut log {
-            reserve_log(io, &loaded.layout, log)?;
-            if !log_goes_on {
-                log.tail = log.head;
-            }
-        } else {
-            if wants_log {
-                log = place_log(io, &loaded.layout, &scanned.slots)?;
-            }
-            // Until a header lists the log, its slots are free, and not zero.
-            let windows = log
-                .iter()
-                .flat_map(|log| log.used_runs())
-                .map(|run| run.start / WINDOW);
-            let zeroed = windows.fold(zeroed, u32::min);
-            commit(io, &loaded, &scanned.tables, area, |volumes, chunks, tables| {
-                CheckpointHeader {
-                    sequence,
-                    tail,
-                    tail_hash,
-                    boot: options.boot.0,
-                    power: power.0,
-                    volumes,
-                    chunks,
-                    clean: false,
-                    tables,
-                    windows: [NO_WINDOW; WINDOWS],
-                    zeroed,
-                    reach: Some(scanned.reach),
-                    log: None,
+        let mut start = Start {
+            boot: options.boot,
+            power,
+            area: 1 - loaded.area,
+            sequence: next.checkpoint,
+            tail: next.journal,
+            tail_hash: loaded.seed.chain_start(options.boot.0, next.journal),
+            zeroed,
+            log: loaded.header.log,
+        };
+        match &mut start.log {
+            Some(log) => {
+                reserve_log(io, &loaded.layout, log)?;
+                if !log_goes_on {
+                    log.tail = log.head;
                 }
-            })?;
-            next_checkpoint = (1 - area, sequence + 1);
-            log.iter()
-                .flat_map(|log| log.used_runs())
-                .flatten()
-                .for_each(|slot| scanned.slots.mark(slot));
+            }
+            None => start.commit_without_log(io, &loaded, &mut scanned, wants_log)?,
         }
         if let Age::Older(recorded) = age
             && planted::on(Bug::OldCopyCreeps)
         {
             return Err(OpenError::Older { found, recorded });
         }
-        // One after the other, since a loss of power may tear the one that is being written.
-        let write_superblock = |io: &mut dyn BlockIo, loaded: &Loaded, offset| {
-            io.write(offset, &loaded.layout.superblock.encode())?;
-            io.flush()
-        };
-        let Scanned {
-            mut tables,
-            slots,
-            damage,
-            changed_pages,
-            quarantined,
-            reach,
-            ..
-        } = scanned;
-
-        for (lost, offset) in [(loaded.superblock_lost, 0), (copy_lost, loaded.layout.copy)] {
-            if lost {
-                write_superblock(io, &loaded, offset)?;
-            }
-        }
-        if wants_log && loaded.layout.superblock.format < FORMAT_LOG {
-            loaded.layout.superblock.format = FORMAT_LOG;
-            write_superblock(io, &loaded, loaded.layout.copy)?;
-            write_superblock(io, &loaded, 0)?;
-        }
-        (report.has_log, report.replicas_max) = (log.is_some(), loaded.layout.replicas_max(log.is_some()));
-        tables.most = report.replicas_max as usize;
-        let ring = loaded.layout.superblock.journal_blocks;
-        let own_pages = frames + journal::BUFFERS + checkpoint::PAGES;
-        let mut store = Store {
-            cache,
-            journal: Journal::new(frames, ring, tail, options.boot.0, tail_hash),
-            carry: Carry::new(own_pages + 2),
-            log: log.map(Log::new),
-            checkpoint: Checkpoint::new(
-                frames + journal::BUFFERS,
-                next_checkpoint.0,
-                next_checkpoint.1,
-                frames,
-            ),
-            seed: loaded.seed.clone(),
-            layout: loaded.layout,
-            boot: options.boot,
-            power,
-            marker: Marker::new(options.boot, options.power, own_pages),
-            raise: super::Raise::new(own_pages + 1),
-            first_writes: super::FirstWrites::new(),
-            arena,
-            tables: tables.counted(),
-            windows: Windows::new(slots, zeroed, reach),
-            quarantined,
-            thin: None,
-            spares_room: false,
-            ops: Ops::new(),
-            backlog: VecDeque::with_capacity(BACKLOG_ROOM),
-            flusher: Flusher::new(),
-            background: Background::new(dropping > 0),
-            standings: Standings::default(),
-            records: Default::default(),
-            guard_need: 0,
-            failed: None,
-            closing: false,
-            counters: Counters::default(),
-        };
-        if log.is_some() {
+        write_superblocks(io, &mut loaded, copy_lost, wants_log)?;
+        report.has_log = start.log.is_some();
+        report.replicas_max = loaded.layout.replicas_max(report.has_log);
+        scanned.tables.most = report.replicas_max as usize;
+        let damage = std::mem::take(&mut scanned.damage);
+        let changed_pages = std::mem::take(&mut scanned.changed_pages);
+        let mut store = Store::assemble(&loaded, scanned, cache, arena, &start, options);
+        store.background = Background::new(doubts.is_dropping);
+        if report.has_log {
             if log_goes_on {
                 store.keep_changes(&loaded, &changed_pages);
             } else {
@@ -483,11 +288,320 @@ impl Store {
         }
         damage.quarantine(io, &loaded)?;
         store.counters = Counters {
-            missing,
+            missing: doubts.missing,
             ..Counters::default()
         };
         Ok((store, report))
     }
+
+    /// Makes the store of a disk whose metadata is in order.
+    fn assemble(
+        loaded: &Loaded,
+        scanned: Scanned,
+        cache: Cache,
+        arena: Arena,
+        start: &Start,
+        options: &OpenOptions,
+    ) -> Store {
+        let frames = cache.frames();
+        let ring = loaded.layout.superblock.journal_blocks;
+        let own_pages = frames + journal::BUFFERS + checkpoint::PAGES;
+        Store {
+            cache,
+            journal: Journal::new(frames, ring, start.tail, start.boot.0, start.tail_hash),
+            carry: Carry::new(own_pages + 2),
+            log: start.log.map(Log::new),
+            checkpoint: Checkpoint::new(frames + journal::BUFFERS, start.area, start.sequence, frames),
+            seed: loaded.seed.clone(),
+            layout: loaded.layout,
+            boot: start.boot,
+            power: start.power,
+            marker: Marker::new(options.boot, options.power, own_pages),
+            raise: super::Raise::new(own_pages + 1),
+            first_writes: super::FirstWrites::new(),
+            arena,
+            tables: scanned.tables.counted(),
+            windows: Windows::new(scanned.slots, start.zeroed, scanned.reach),
+            quarantined: scanned.quarantined,
+            thin: None,
+            spares_room: false,
+            ops: Ops::new(),
+            backlog: VecDeque::with_capacity(BACKLOG_ROOM),
+            flusher: Flusher::new(),
+            background: Background::new(false),
+            standings: Standings::default(),
+            records: Default::default(),
+            guard_need: 0,
+            failed: None,
+            closing: false,
+            counters: Counters::default(),
+        }
+    }
+}
+
+impl OpenReport {
+    /// The report of a disk whose chunks were not looked at yet.
+    fn of(loaded: &Loaded, scanned: &Scanned, found: Position) -> Self {
+        OpenReport {
+            found,
+            clean: loaded.header.clean,
+            previous_boot: BootId(loaded.header.boot),
+            previous_power: PowerId(loaded.header.power),
+            replayed_blocks: loaded.replayed,
+            pages_home: scanned.changed_pages.len() as u64,
+            extents: scanned.extents,
+            ..OpenReport::default()
+        }
+    }
+}
+
+/// Where the new boot begins.
+struct Start {
+    boot: BootId,
+    power: PowerId,
+    /// The area and the sequence of the next checkpoint.
+    area: usize,
+    sequence: u64,
+    /// The sequence of the first journal block, and the hash that its chain starts with.
+    tail: u64,
+    tail_hash: [u8; 32],
+    /// The free slots of the windows below this one are zero.
+    zeroed: u32,
+    log: Option<LogPlace>,
+}
+
+impl Start {
+    /// Writes the checkpoint that starts the new chain on a disk without a log. With `wants_log` it also finds a place for one, which
+    /// the next checkpoint lists.
+    fn commit_without_log(
+        &mut self,
+        io: &mut dyn BlockIo,
+        loaded: &Loaded,
+        scanned: &mut Scanned,
+        wants_log: bool,
+    ) -> Result<(), IoError> {
+        if wants_log {
+            self.log = place_log(io, &loaded.layout, &scanned.slots)?;
+        }
+        let log = self.log;
+        let runs = || log.iter().flat_map(|log| log.used_runs());
+        // Until a header lists the log, its slots are free, and not zero.
+        let zeroed = runs().map(|run| run.start / WINDOW).fold(self.zeroed, u32::min);
+        commit(
+            io,
+            loaded,
+            &scanned.tables,
+            self.area,
+            |volumes, chunks, tables| CheckpointHeader {
+                sequence: self.sequence,
+                tail: self.tail,
+                tail_hash: self.tail_hash,
+                boot: self.boot.0,
+                power: self.power.0,
+                volumes,
+                chunks,
+                clean: false,
+                tables,
+                windows: [NO_WINDOW; WINDOWS],
+                zeroed,
+                reach: Some(scanned.reach),
+                log: None,
+            },
+        )?;
+        self.area = 1 - self.area;
+        self.sequence += 1;
+        runs().flatten().for_each(|slot| scanned.slots.mark(slot));
+        Ok(())
+    }
+}
+
+/// Refuses an older copy of the disk and a boot id that was used. Notes the damage of a disk that is behind its recorded position.
+fn judge_age(loaded: &mut Loaded, options: &OpenOptions, findings: &mut Findings) -> Result<Age, OpenError> {
+    if loaded.header.boot == options.boot.0 {
+        return Err(OpenError::BootReused);
+    }
+    let found = loaded.position();
+    let age = loaded.age(options.recorded, options.accepted);
+    match age {
+        Age::Current => {}
+        Age::Accepted if !loaded.has_rotten_end(options.recorded) => {}
+        _ if planted::on(Bug::OldCopyOpened) => {}
+        Age::Older(_) if planted::on(Bug::OldCopyCreeps) => {}
+        Age::Older(recorded) => return Err(OpenError::Older { found, recorded }),
+        Age::Accepted | Age::Damaged => {
+            findings.push(Finding::Behind {
+                found,
+                recorded: options.recorded,
+            });
+            (loaded.rot, loaded.is_journal_cut) = (true, true);
+        }
+    }
+    Ok(age)
+}
+
+/// The disk's power cycle: that of the machine, unless the loss mark has ended it.
+fn read_power_cycle(
+    io: &mut dyn BlockIo,
+    loaded: &Loaded,
+    options: &OpenOptions,
+) -> Result<PowerId, IoError> {
+    let mut mark = vec![0; BLOCK];
+    match io.read(loaded.layout.mark, &mut mark) {
+        // A block that cannot be read may be a mark.
+        Err(IoError::Media) => mark.fill(0xff),
+        read => read?,
+    }
+    Ok(loss_mark::power_cycle(&mark, &loaded.seed, options.power))
+}
+
+/// What [`doubt_chunks`] has found.
+struct Doubts {
+    /// Records may be missing, and so many are known to be.
+    missed: bool,
+    missing: u64,
+    /// A replica is being dropped.
+    is_dropping: bool,
+}
+
+/// Marks the regions that a crash, damage or an older copy has left in doubt, and the chunks that may lack records.
+fn doubt_chunks(loaded: &Loaded, scanned: &mut Scanned, age: Age, report: &mut OpenReport) -> Doubts {
+    let mut is_dropping = false;
+    // If only records are damaged, the extent counts in the chunk table show which chunks are affected. All chunks
+    // are in doubt if the tables may be outdated, or if there is a stray record, since other records may then be
+    // old too.
+    let doubted = loaded.rot || scanned.has_strays();
+    let (mut missed, mut missing) = (doubted, 0);
+    for (chunk, place) in scanned.tables.chunks.iter_mut().zip(0..) {
+        let found = chunk.extents_found();
+        let entry = &mut chunk.entry;
+        if entry.state == ChunkState::Free {
+            continue;
+        }
+        if report.damage.len() < DAMAGE_MAX {
+            let (there, expected) = (entry.chunk.key, entry.extents);
+            if found != expected {
+                report.damage.push(format!(
+                    "chunk {} of volume {} (layer {}) has {found} extents and should have {expected}: \
+                         what is missing comes from another copy, or is lost",
+                    there.chunk, there.volume.0, there.layer.0
+                ));
+            } else if entry.suspect != 0 && entry.state == ChunkState::Live {
+                // Report it again: the boot that found the damage may have ended before its report was read.
+                let chunk = entry.chunk;
+                report.damage.push(Finding::Suspect { chunk }.to_string());
+            }
+        }
+        if doubted || found != entry.extents {
+            if found != entry.extents {
+                missed = true;
+                missing += u64::from(entry.extents.saturating_sub(found));
+            }
+            entry.extents = found;
+            (entry.suspect, entry.in_doubt) = (u64::MAX, u64::MAX);
+        }
+        let crashed = if loaded.header.clean { 0 } else { entry.dirty };
+        let may_be_torn = entry.in_doubt | crashed;
+        entry.in_doubt |= entry.dirty;
+        entry.dirty = 0;
+        if age == Age::Accepted {
+            // Other replicas may be from other points in time: they are compared before any read.
+            entry.in_doubt = u64::MAX;
+            if entry.standing == Some(0) {
+                // The replica was not in sync then, but counts as in sync from now on: blocks for which it has no
+                // data are unknown.
+                entry.suspect = u64::MAX;
+            }
+            // The replica was in sync then, and may have missed many writes since.
+            entry.standing = Some(0);
+        }
+        chunk.recent = super::recent::Recent::at_opening(entry.standing);
+        chunk.untorn = entry.in_doubt & !(may_be_torn | entry.suspect);
+        if *entry != loaded.chunks[place as usize] {
+            scanned.tables.changed_chunks.note(place);
+        }
+        is_dropping |= entry.state == ChunkState::Dropping;
+        report.chunks += 1;
+        report.in_doubt_regions += u64::from(entry.in_doubt.count_ones());
+        report.suspect |= entry.suspect != 0;
+    }
+    report.suspect |= doubted;
+    Doubts {
+        missed,
+        missing,
+        is_dropping,
+    }
+}
+
+/// Replaces a lost superblock or copy, and raises a disk that is to have a log to the format for that.
+fn write_superblocks(
+    io: &mut dyn BlockIo,
+    loaded: &mut Loaded,
+    copy_lost: bool,
+    wants_log: bool,
+) -> Result<(), IoError> {
+    // One after the other, since a loss of power may tear the one that is being written.
+    let write_superblock = |io: &mut dyn BlockIo, loaded: &Loaded, offset| {
+        io.write(offset, &loaded.layout.superblock.encode())?;
+        io.flush()
+    };
+    for (lost, offset) in [(loaded.superblock_lost, 0), (copy_lost, loaded.layout.copy)] {
+        if lost {
+            write_superblock(io, loaded, offset)?;
+        }
+    }
+    if wants_log && loaded.layout.superblock.format < FORMAT_LOG {
+        loaded.layout.superblock.format = FORMAT_LOG;
+        write_superblock(io, loaded, loaded.layout.copy)?;
+        write_superblock(io, loaded, 0)?;
+    }
+    Ok(())
+}
+
+/// One pass over the metadata of a disk.
+struct Metadata {
+    loaded: Loaded,
+    scanned: Scanned,
+    cache: Cache,
+    arena: Arena,
+    /// How much of the log was read.
+    logged: Logged,
+}
+
+/// Reads the metadata. If anything is damaged it reads all of it twice, and fails unless both passes find the same.
+fn read_steadily(
+    io: &mut RetryingDisk<'_>,
+    options: &OpenOptions,
+    findings: &mut Findings,
+) -> Result<Metadata, OpenError> {
+    let mut read = read_metadata(io, options, Logged::Unwritten, findings)?;
+    let loaded = &read.loaded;
+    let is_partial = loaded.header.log.is_some() || loaded.pages_in_reach() < loaded.layout.record_pages;
+    if is_partial && read.scanned.damaged() {
+        drop(read);
+        *findings = Findings::default();
+        read = read_metadata(io, options, Logged::All, findings)?;
+    }
+    let age = read.loaded.age(options.recorded, options.accepted);
+    if read.loaded.rot || io.gave_up || read.scanned.damaged() || age != Age::Current {
+        let seen = |Metadata { loaded, scanned, .. }: &Metadata| {
+            let journal = (
+                loaded.rot,
+                loaded.both_headers,
+                loaded.replayed,
+                loaded.next_sequence,
+            );
+            (loaded.header, journal, scanned.damaged(), scanned.digest())
+        };
+        let (first, logged) = (seen(&read), read.logged);
+        drop(read);
+        io.restart();
+        read = read_metadata(io, options, logged, &mut Findings::default())?;
+        if seen(&read) != first {
+            // The two passes differ, so the fault is transient. Another attempt may read more.
+            return Err(OpenError::Io(IoError::Media));
+        }
+    }
+    Ok(read)
 }
 
 /// Reads the metadata, but no records beyond the reach unless something is amiss. From format 3 on, that fills the cache.
@@ -496,7 +610,7 @@ fn read_metadata(
     options: &OpenOptions,
     logged: Logged,
     findings: &mut Findings,
-) -> Result<(Loaded, Scanned, (Cache, Arena)), OpenError> {
+) -> Result<Metadata, OpenError> {
     let loaded = load(io, logged, findings)?;
     let frames = (options.cache_bytes / BLOCK)
         .min(loaded.layout.record_pages as usize)
@@ -516,5 +630,11 @@ fn read_metadata(
         }),
         false => scan(io, &loaded, pages, None, findings),
     }?;
-    Ok((loaded, scanned, (cache, arena)))
+    Ok(Metadata {
+        loaded,
+        scanned,
+        cache,
+        arena,
+        logged,
+    })
 }

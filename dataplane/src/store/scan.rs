@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::OpenError;
 use super::cache::Cache;
-use super::codec::{ChunkState, RECORD, RECORDS_PER_PAGE, Record};
+use super::codec::{ChunkState, ExtentRecord, RECORD, RECORDS_PER_PAGE, Record};
 use super::epochs::Upper;
 use super::findings::{Finding, Findings};
 use super::load::{Loaded, Pages, STRIDE, read_blocks};
@@ -132,62 +132,11 @@ pub(super) fn scan(
                 .push(slot);
                 continue;
             };
-            let chunk = &mut s.tables.chunks[place as usize];
-            let (version, region) = (record.image.version, record.extent / EXTENTS_PER_REGION as u16);
-            chunk.newest_found = chunk.newest_found.max(version);
-            if record.image.valid != 0 && (chunk.entry.dirty | chunk.entry.in_doubt) >> region & 1 == 0 {
-                chunk.settled_found = chunk.settled_found.max((version, region as u8));
-            }
-            if record.epoch != Version::ZERO {
-                let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
-                if record.image.valid | record.image.lost == 0 {
-                    chunk.note_hollow(extent);
-                }
-                chunk.uppers.collect(Upper {
-                    epoch,
-                    slot,
-                    extent,
-                    known,
-                });
-                s.extents += 1;
-                continue;
-            }
-            let present = chunk.slot(record.extent);
-            if present != ABSENT {
-                let other = present & !EMPTY;
-                findings.push(Finding::Twice { slots: [other, slot] });
-                if version_at(io, loaded, other)? >= record.image.version {
-                    s.damage.strays.push(slot);
-                    continue;
-                }
-                s.damage.strays.push(other);
-                chunk.empties -= u32::from(present & EMPTY != 0);
-                s.extents -= 1;
-            }
-            let empty = record.image.valid | record.image.lost == 0;
-            chunk.empties += u32::from(empty);
-            chunk.set_slot(record.extent, if empty { slot | EMPTY } else { slot });
-            s.extents += 1;
+            s.add_extent(io, loaded, slot, place, &record, findings)?;
         }
         Ok(())
     })?;
-    for chunk in &mut scanned.tables.chunks {
-        for twin in chunk.uppers.sort() {
-            let other = chunk.slot_at(twin.extent, twin.epoch);
-            findings.push(Finding::Twice {
-                slots: [other, twin.slot],
-            });
-            let is_newer = version_at(io, loaded, twin.slot)? > version_at(io, loaded, other)?;
-            if is_newer {
-                chunk.uppers.set(twin);
-            }
-            scanned
-                .damage
-                .strays
-                .push(if is_newer { other } else { twin.slot });
-            scanned.extents -= 1;
-        }
-    }
+    scanned.sort_uppers(io, loaded, findings)?;
     scanned.damage.strays.sort_unstable();
     let log = Vec::from_iter(loaded.header.log.iter().flat_map(|log| log.used_runs()));
     let damaged = scanned.damage.rotten.iter().chain(&scanned.damage.strays);
@@ -205,6 +154,79 @@ fn version_at(io: &mut dyn BlockIo, loaded: &Loaded, slot: u32) -> Result<Versio
 }
 
 impl Scanned {
+    /// Enters an intact record of the chunk at `place`. Of two records of one extent in epoch zero, the older is a stray.
+    fn add_extent(
+        &mut self,
+        io: &mut dyn BlockIo,
+        loaded: &Loaded,
+        slot: u32,
+        place: u32,
+        record: &ExtentRecord,
+        findings: &mut Findings,
+    ) -> Result<(), IoError> {
+        let chunk = &mut self.tables.chunks[place as usize];
+        let (version, region) = (record.image.version, record.extent / EXTENTS_PER_REGION as u16);
+        chunk.newest_found = chunk.newest_found.max(version);
+        if record.image.valid != 0 && (chunk.entry.dirty | chunk.entry.in_doubt) >> region & 1 == 0 {
+            chunk.settled_found = chunk.settled_found.max((version, region as u8));
+        }
+        if record.epoch != Version::ZERO {
+            let (epoch, extent, known) = (record.epoch, record.extent, record.image.known());
+            if record.image.valid | record.image.lost == 0 {
+                chunk.note_hollow(extent);
+            }
+            chunk.uppers.collect(Upper {
+                epoch,
+                slot,
+                extent,
+                known,
+            });
+            self.extents += 1;
+            return Ok(());
+        }
+        let present = chunk.slot(record.extent);
+        if present != ABSENT {
+            let other = present & !EMPTY;
+            findings.push(Finding::Twice { slots: [other, slot] });
+            if version_at(io, loaded, other)? >= record.image.version {
+                self.damage.strays.push(slot);
+                return Ok(());
+            }
+            self.damage.strays.push(other);
+            chunk.empties -= u32::from(present & EMPTY != 0);
+            self.extents -= 1;
+        }
+        let empty = record.image.valid | record.image.lost == 0;
+        chunk.empties += u32::from(empty);
+        chunk.set_slot(record.extent, if empty { slot | EMPTY } else { slot });
+        self.extents += 1;
+        Ok(())
+    }
+
+    /// Sorts the records above epoch zero. Of two records of one extent and epoch, the older is a stray.
+    fn sort_uppers(
+        &mut self,
+        io: &mut dyn BlockIo,
+        loaded: &Loaded,
+        findings: &mut Findings,
+    ) -> Result<(), IoError> {
+        for chunk in &mut self.tables.chunks {
+            for twin in chunk.uppers.sort() {
+                let other = chunk.slot_at(twin.extent, twin.epoch);
+                findings.push(Finding::Twice {
+                    slots: [other, twin.slot],
+                });
+                let is_newer = version_at(io, loaded, twin.slot)? > version_at(io, loaded, other)?;
+                if is_newer {
+                    chunk.uppers.set(twin);
+                }
+                self.damage.strays.push(if is_newer { other } else { twin.slot });
+                self.extents -= 1;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether any record is damaged, stray or missing.
     pub(super) fn damaged(&self) -> bool {
         let miscounted = |chunk: &Chunk| {

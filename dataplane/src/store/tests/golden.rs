@@ -61,6 +61,66 @@ fn the_bytes_that_format_2_adds_to_a_record_are_frozen() {
     assert_eq!(added, [(34, 2), (40, 2), (41, 1), (48, 4), (49, 3)]);
 }
 
+/// A journal block with an entry of each kind of format 1. The first has these bytes of a record.
+fn journal_block(seed: &Seed, bytes: &[u8; RECORD]) -> [u8; BLOCK] {
+    let chunk = ChunkEntry {
+        state: ChunkState::Live,
+        chunk: record().chunk,
+        dirty: 1,
+        in_doubt: 2,
+        extents: 3,
+        suspect: 4,
+        given_up: 5,
+        standing: None,
+        guard: 0,
+    };
+    let volume = VolumeEntry {
+        used: true,
+        volume: VolumeId(1),
+        sealed: 2,
+        stamp: Default::default(),
+    };
+    let entries = [
+        Entry::Record {
+            slot: 7,
+            chunk: 1,
+            extents: 9,
+            bytes,
+        },
+        Entry::Chunk {
+            index: 1,
+            entry: chunk,
+        },
+        Entry::Volume {
+            index: 2,
+            entry: volume,
+        },
+        Entry::Window { index: 3, window: 4 },
+    ];
+    let mut used = JOURNAL_HEADER;
+    let mut block = [0xa5; BLOCK];
+    for entry in &entries {
+        entry.encode(&mut block[used..]);
+        used += entry.size();
+    }
+    let head = BlockHeader {
+        used: used as u32,
+        count: 4,
+        sequence: 5,
+        flushed: 6,
+        boot: 7,
+        previous: [8; 32],
+        home: 0,
+    };
+    head.seal(seed, &mut block);
+    let (read, _) = BlockHeader::open(seed, &block).unwrap();
+    assert_eq!(read, head);
+    let mut seen = Vec::new();
+    assert!(read.entries(&block, |entry| seen.push(entry)));
+    assert_eq!(seen, entries);
+    block
+}
+
 #[test]
 fn the_bytes_of_each_structure_are_frozen() {
     let seed = Seed::new(0x99);
@@ -122,62 +182,7 @@ fn the_bytes_of_each_structure_are_frozen() {
         Some(ended)
     );
     all.push(hash(&block));
-    let chunk = ChunkEntry {
-        state: ChunkState::Live,
-        chunk: record().chunk,
-        dirty: 1,
-        in_doubt: 2,
-        extents: 3,
-        suspect: 4,
-        given_up: 5,
-        standing: None,
-        guard: 0,
-    };
-    let volume = VolumeEntry {
-        used: true,
-        volume: VolumeId(1),
-        sealed: 2,
-        stamp: Default::default(),
-    };
-    let entries = [
-        Entry::Record {
-            slot: 7,
-            chunk: 1,
-            extents: 9,
-            bytes: &b,
-        },
-        Entry::Chunk {
-            index: 1,
-            entry: chunk,
-        },
-        Entry::Volume {
-            index: 2,
-            entry: volume,
-        },
-        Entry::Window { index: 3, window: 4 },
-    ];
-    let mut used = JOURNAL_HEADER;
-    let mut block = [0xa5; BLOCK];
-    for entry in &entries {
-        entry.encode(&mut block[used..]);
-        used += entry.size();
-    }
-    let head = BlockHeader {
-        used: used as u32,
-        count: 4,
-        sequence: 5,
-        flushed: 6,
-        boot: 7,
-        previous: [8; 32],
-        home: 0,
-    };
-    head.seal(&seed, &mut block);
-    let (read, _) = BlockHeader::open(&seed, &block).unwrap();
-    assert_eq!(read, head);
-    let mut seen = Vec::new();
-    assert!(read.entries(&block, |entry| seen.push(entry)));
-    assert_eq!(seen, entries);
-    all.push(hash(&block));
+    all.push(hash(&journal_block(&seed, &b)));
     // A change here is a change of the format: it needs a new format version.
     assert_eq!(all, GOLDEN);
 }
