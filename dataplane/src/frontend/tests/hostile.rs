@@ -33,6 +33,10 @@ const BUFFER: u64 = GUEST + BUFFER_AT;
 type Case = (&'static str, Vec<(u64, u32, u16, u16)>, bool, &'static str);
 
 #[test]
+#[expect(
+    clippy::too_many_lines,
+    reason = "all but the last lines are a table of cases"
+)]
 fn bad_chains_are_answered_or_break_the_queue() {
     let cases: Vec<Case> = vec![
         (

@@ -238,9 +238,15 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
             plan.adopted |= if recorded { 0 } else { bit };
         }
     }
+    plan_installs(&mut plan, views, &base.image, terms);
+    Some(plan)
+}
+
+/// Decides what each replica has to get, once the plan has its target. `base` is the record that the plan began with.
+fn plan_installs(plan: &mut Plan, views: &[View<'_>], base: &ExtentImage, terms: Terms) {
     for (i, view) in views.iter().enumerate() {
         let there = &view.digest.image;
-        let has_record = same(there, &base.image, terms.is_upper) || planted::on(Bug::KeepByChecksum);
+        let has_record = same(there, base, terms.is_upper) || planted::on(Bug::KeepByChecksum);
         let mut write = 0;
         for block_no in 0..BLOCKS_PER_EXTENT {
             let has = plan.source[block_no] == Source::Good(i as u8)
@@ -262,7 +268,6 @@ fn plan_as(views: &[View<'_>], terms: Terms, record_lost: bool) -> Option<Plan> 
                 u8::from(!plan.changed && !unsure && same(there, &plan.image, terms.is_upper)) << i;
         }
     }
-    Some(plan)
 }
 
 /// The target content of a block.

@@ -3,14 +3,60 @@
 mod removed;
 
 use crate::ids::{EXTENTS_PER_REGION, Version};
-use crate::mirror::parts::chunk::replicas_in;
+use crate::mirror::parts::chunk::{Chunk, replicas_in};
 use crate::mirror::parts::index::ResyncId;
 use crate::mirror::parts::plan::{Plan, Source, Terms, VIEWS_MAX, View, agree, plan};
 use crate::mirror::parts::requests::Step;
-use crate::mirror::parts::resync::{PASSES_MAX, Stage};
+use crate::mirror::parts::resync::{PASSES_MAX, Resync, Stage};
 use crate::mirror::{Effect, Mirror};
 use crate::planted::{self, Bug};
 use crate::replica::Request;
+
+/// Plans each extent of a resync's region from the digests of its members.
+fn plan_extents(resync: &mut Resync, chunk: &Chunk, terms: Terms) {
+    let mut views_at = [0u8; VIEWS_MAX];
+    let mut n = 0;
+    for replica in replicas_in(resync.members) {
+        views_at[n] = replica;
+        n += 1;
+    }
+    resync.plans.clear();
+    for extent_no in 0..EXTENTS_PER_REGION {
+        let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
+            (i < n).then(|| {
+                let replica = usize::from(views_at[i]);
+                let there = &chunk.replicas[replica];
+                View {
+                    digest: &resync.digests[replica]
+                        .as_ref()
+                        .expect("every member has answered")[extent_no],
+                    in_sync: resync.in_sync >> replica & 1 != 0,
+                    whole: there.active && there.clean >> resync.region & 1 != 0,
+                    suspect: resync.suspect >> replica & 1 != 0,
+                    in_doubt: resync.in_doubt >> replica & 1 != 0,
+                }
+            })
+        });
+        let views: [View<'_>; VIEWS_MAX] =
+            std::array::from_fn(|i| views[i].or(views[0]).expect("a resync has members"));
+        let mut planned = plan(&views[..n], terms).expect("a resync has an in-sync member");
+        // The plan is indexed by view. Translate its indexes to the numbers of replicas.
+        let (mut install, mut repairs) = ([None; VIEWS_MAX], 0);
+        for (i, (&replica, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
+            install[usize::from(replica)] = blocks;
+            repairs |= (planned.repairs >> i & 1) << replica;
+        }
+        (planned.install, planned.repairs) = (install, repairs);
+        for source in &mut planned.source {
+            *source = match *source {
+                Source::None | Source::Given => *source,
+                Source::Good(i) => Source::Good(views_at[usize::from(i)]),
+                Source::Raw(i) => Source::Raw(views_at[usize::from(i)]),
+            };
+        }
+        resync.plans.push(planned);
+    }
+}
 
 impl Mirror {
     pub(super) fn plan_region(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {
@@ -30,12 +76,6 @@ impl Mirror {
         {
             return self.compare_bytes(resync_id, out);
         }
-        let mut views_at = [0u8; VIEWS_MAX];
-        let mut n = 0;
-        for replica in replicas_in(resync.members) {
-            views_at[n] = replica;
-            n += 1;
-        }
         // What a snapshot shows was durable before the snapshot existed, so it cannot be torn.
         let is_frozen = history
             .retained
@@ -49,42 +89,7 @@ impl Mirror {
                 && resync.in_doubt & resync.in_sync == resync.in_sync,
             given_up: resync.given_up != 0,
         };
-        resync.plans.clear();
-        for extent_no in 0..EXTENTS_PER_REGION {
-            let views: [Option<View<'_>>; VIEWS_MAX] = std::array::from_fn(|i| {
-                (i < n).then(|| {
-                    let replica = usize::from(views_at[i]);
-                    let there = &self.chunks[chunk_no].replicas[replica];
-                    View {
-                        digest: &resync.digests[replica]
-                            .as_ref()
-                            .expect("every member has answered")[extent_no],
-                        in_sync: resync.in_sync >> replica & 1 != 0,
-                        whole: there.active && there.clean >> resync.region & 1 != 0,
-                        suspect: resync.suspect >> replica & 1 != 0,
-                        in_doubt: resync.in_doubt >> replica & 1 != 0,
-                    }
-                })
-            });
-            let views: [View<'_>; VIEWS_MAX] =
-                std::array::from_fn(|i| views[i].or(views[0]).expect("a resync has members"));
-            let mut planned = plan(&views[..n], terms).expect("a resync has an in-sync member");
-            // The plan is indexed by view. Translate its indexes to the numbers of replicas.
-            let (mut install, mut repairs) = ([None; VIEWS_MAX], 0);
-            for (i, (&replica, blocks)) in views_at[..n].iter().zip(planned.install).enumerate() {
-                install[usize::from(replica)] = blocks;
-                repairs |= (planned.repairs >> i & 1) << replica;
-            }
-            (planned.install, planned.repairs) = (install, repairs);
-            for source in &mut planned.source {
-                *source = match *source {
-                    Source::None | Source::Given => *source,
-                    Source::Good(i) => Source::Good(views_at[usize::from(i)]),
-                    Source::Raw(i) => Source::Raw(views_at[usize::from(i)]),
-                };
-            }
-            resync.plans.push(planned);
-        }
+        plan_extents(resync, &self.chunks[chunk_no], terms);
         if self.give_up_rotten(resync_id) || self.may_be_readable(resync_id, terms.adopt) {
             return self.give_up(resync_id);
         }

@@ -220,39 +220,8 @@ impl Mirror {
             (Step::Hash { replica, extent }, Some(Reply::Read { holes, bad, lost, .. })) => {
                 self.hash_extent(resync_id, replica, extent.into(), holes | bad, bad & !lost);
             }
-            (
-                Step::Digest { replica },
-                Some(Reply::Digest {
-                    in_doubt,
-                    given_up,
-                    suspect,
-                    others,
-                    mut extents,
-                }),
-            ) => {
-                if in_doubt && self.resyncs[resync_id].in_sync >> replica & 1 != 0 {
-                    self.exclude_rot(
-                        (self.resyncs[resync_id].chunk, self.resyncs[resync_id].region),
-                        &mut extents,
-                    );
-                }
-                let resync = &mut self.resyncs[resync_id];
-                resync.in_doubt |= u8::from(in_doubt) << replica;
-                resync.given_up |= u8::from(given_up) << replica;
-                resync.suspect |= u8::from(suspect) << replica;
-                resync.next_epoch = resync.next_epoch.max(others.next);
-                let history = &self.config.history;
-                // An only record can be abandoned by a restore, or hide a stripe.
-                let needs_all = !history.branches.is_empty() || history.is_kept || history.is_coded;
-                if resync.probing || others.merge_max == 0 {
-                    resync.layered |= others.regions & if needs_all { u64::MAX } else { !others.flat };
-                }
-                resync.merge_max = resync.merge_max.min(others.merge_max);
-                resync.has_zeros |= resync.epoch != Version::ZERO
-                    && extents
-                        .iter()
-                        .any(|extent| extent.image.zero != 0 && extent.image.valid | extent.image.lost == 0);
-                resync.digests[usize::from(replica)] = Some(extents);
+            (Step::Digest { .. }, Some(reply @ Reply::Digest { .. })) => {
+                self.take_digest(resync_id, replica, reply)
             }
             (
                 Step::Read {
@@ -320,6 +289,43 @@ impl Mirror {
         if !self.resyncs[resync_id].waiting() {
             self.next_stage(resync_id, out);
         }
+    }
+
+    /// Notes a member's answer to a request for its digests.
+    fn take_digest(&mut self, resync_id: ResyncId, replica: u8, reply: Reply) {
+        let Reply::Digest {
+            in_doubt,
+            given_up,
+            suspect,
+            others,
+            mut extents,
+        } = reply
+        else {
+            unreachable!("the caller has a digest")
+        };
+        if in_doubt && self.resyncs[resync_id].in_sync >> replica & 1 != 0 {
+            self.exclude_rot(
+                (self.resyncs[resync_id].chunk, self.resyncs[resync_id].region),
+                &mut extents,
+            );
+        }
+        let resync = &mut self.resyncs[resync_id];
+        resync.in_doubt |= u8::from(in_doubt) << replica;
+        resync.given_up |= u8::from(given_up) << replica;
+        resync.suspect |= u8::from(suspect) << replica;
+        resync.next_epoch = resync.next_epoch.max(others.next);
+        let history = &self.config.history;
+        // An only record can be abandoned by a restore, or hide a stripe.
+        let needs_all = !history.branches.is_empty() || history.is_kept || history.is_coded;
+        if resync.probing || others.merge_max == 0 {
+            resync.layered |= others.regions & if needs_all { u64::MAX } else { !others.flat };
+        }
+        resync.merge_max = resync.merge_max.min(others.merge_max);
+        resync.has_zeros |= resync.epoch != Version::ZERO
+            && extents
+                .iter()
+                .any(|extent| extent.image.zero != 0 && extent.image.valid | extent.image.lost == 0);
+        resync.digests[usize::from(replica)] = Some(extents);
     }
 
     fn next_stage(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) {

@@ -200,109 +200,13 @@ impl Scene {
                         header,
                         request,
                     } if !self.silent.contains(&disk) => {
-                        let d = usize::from(disk.0);
-                        self.flushes[d] += u32::from(request == Request::Flush);
-                        self.copied[d] &= request != Request::Flush;
-                        let lost = match request {
-                            Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
-                            Request::Install { .. } => &self.installs_lost,
-                            Request::Room => &self.rooms_lost,
-                            Request::Flush => &self.flushes_lost,
-                            Request::Digest { .. } => &self.digests_lost,
-                            Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
-                            Request::Read { .. } => &self.reads_lost,
-                            _ => &Vec::new(),
-                        };
-                        self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
-                        self.column_reads += u32::from(
-                            matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
-                        );
-                        if lost.contains(&disk)
-                            || self.maps.is_some() && matches!(request, Request::Summary { .. })
-                        {
+                        if self.loses(disk, &request) {
                             self.stuck.push(id);
-                            continue;
-                        }
-                        if let Some(records) = &mut self.records
-                            && let Some(reply) = records.answer(disk, &request, self.no_room.contains(&disk))
-                        {
-                            if matches!(reply, Reply::Refused(_)) {
-                                self.digests_lost.push(disk);
-                            }
+                        } else if let Some(reply) = self.answer(disk, header, request) {
                             self.mirror.replied(id, reply, &mut self.out);
-                            continue;
+                        } else {
+                            seals.push((usize::from(disk.0), header.generation, id));
                         }
-                        if self.no_room.contains(&disk) && matches!(request, Request::Write { .. }) {
-                            let refused = Reply::Refused(Status::NoSpace);
-                            self.mirror.replied(id, refused, &mut self.out);
-                            continue;
-                        }
-                        if request == Request::Seal {
-                            seals.push((d, header.generation, id));
-                        } else if !request.is_for_base() {
-                            assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
-                            self.heard[d] = header.stable;
-                        }
-                        if let Request::Write { version, span, .. } = request {
-                            assert!(version > self.newest[d], "versions grow");
-                            self.newest[d] = version;
-                            if span.extent == 0 {
-                                self.first[d].version = version;
-                                self.first[d].valid |= span.mask();
-                            }
-                        }
-                        if let Request::Zero { span, .. } = request
-                            && d == 0
-                        {
-                            self.zeroed.push(span.extent);
-                        }
-                        if let Request::GiveUp { region, undo, .. } = request {
-                            assert!(
-                                !undo || !self.copied[d],
-                                "mark removed before the copy was flushed"
-                            );
-                            self.given_up[d] = self.given_up[d] & !(1 << region) | u64::from(!undo) << region;
-                        }
-                        if let Request::Install { image, write, .. } = request {
-                            self.unreadable &= d != 0 || write == 0;
-                            self.first[d] = image;
-                            self.copied[d] = true;
-                            self.bad[d] &= !write;
-                            self.rotted &= d != 1;
-                            self.torn &= d != 0;
-                        }
-                        let reply = match request {
-                            Request::Seal => continue,
-                            Request::Map(_) if self.maps.is_some() => Reply::Map {
-                                records: self.maps.unwrap_or_default()[d],
-                                in_doubt: 0,
-                                extents: 1,
-                            },
-                            Request::Digest { chunk, region, .. } => Reply::Digest {
-                                in_doubt: (self.torn || self.in_doubt) && d == 0,
-                                given_up: self.given_up[d] >> region & 1 != 0,
-                                suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
-                                extents: Box::new(self.digests(d, &request)),
-                                others: Default::default(),
-                            },
-                            Request::Read { .. } => Reply::Read {
-                                holes: u16::from(
-                                    self.newest[d] == Version::ZERO && !self.rotten.contains(&disk),
-                                ),
-                                bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
-                                lost: 0,
-                                crcs: [0; 16],
-                                absent: u16::from(self.config.history.has_base && !request.is_for_base()),
-                                crc_u: 0,
-                                stripe: Default::default(),
-                            },
-                            Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
-                            Request::Confirm if self.sealed_by_another.contains(&disk) => {
-                                Reply::Refused(Status::StaleGeneration)
-                            }
-                            _ => Reply::Done,
-                        };
-                        self.mirror.replied(id, reply, &mut self.out);
                     }
                     Effect::Propose(proposal) if self.undecided => self.proposed.push(proposal),
                     Effect::Propose(proposal) => {
@@ -347,6 +251,111 @@ impl Scene {
                 self.mirror
                     .replied(id, Reply::Sealed(Box::new(sealed)), &mut self.out);
             }
+        }
+    }
+
+    /// Counts a request. Returns whether it gets stuck.
+    fn loses(&mut self, disk: VolumeDisk, request: &Request) -> bool {
+        let d = usize::from(disk.0);
+        self.flushes[d] += u32::from(*request == Request::Flush);
+        self.copied[d] &= *request != Request::Flush;
+        let lost = match request {
+            Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
+            Request::Install { .. } => &self.installs_lost,
+            Request::Room => &self.rooms_lost,
+            Request::Flush => &self.flushes_lost,
+            Request::Digest { .. } => &self.digests_lost,
+            Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
+            Request::Read { .. } => &self.reads_lost,
+            _ => &Vec::new(),
+        };
+        self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
+        self.column_reads += u32::from(
+            matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
+        );
+        lost.contains(&disk) || self.maps.is_some() && matches!(request, Request::Summary { .. })
+    }
+
+    /// The answer of a disk to a request. A seal has none yet.
+    fn answer(&mut self, disk: VolumeDisk, header: Header, request: Request) -> Option<Reply> {
+        let d = usize::from(disk.0);
+        if let Some(records) = &mut self.records
+            && let Some(reply) = records.answer(disk, &request, self.no_room.contains(&disk))
+        {
+            if matches!(reply, Reply::Refused(_)) {
+                self.digests_lost.push(disk);
+            }
+            return Some(reply);
+        }
+        if self.no_room.contains(&disk) && matches!(request, Request::Write { .. }) {
+            return Some(Reply::Refused(Status::NoSpace));
+        }
+        if request != Request::Seal && !request.is_for_base() {
+            assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
+            self.heard[d] = header.stable;
+        }
+        self.note_change(d, request);
+        let reply = match request {
+            Request::Seal => return None,
+            Request::Map(_) if self.maps.is_some() => Reply::Map {
+                records: self.maps.unwrap_or_default()[d],
+                in_doubt: 0,
+                extents: 1,
+            },
+            Request::Digest { chunk, region, .. } => Reply::Digest {
+                in_doubt: (self.torn || self.in_doubt) && d == 0,
+                given_up: self.given_up[d] >> region & 1 != 0,
+                suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
+                extents: Box::new(self.digests(d, &request)),
+                others: Default::default(),
+            },
+            Request::Read { .. } => Reply::Read {
+                holes: u16::from(self.newest[d] == Version::ZERO && !self.rotten.contains(&disk)),
+                bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
+                lost: 0,
+                crcs: [0; 16],
+                absent: u16::from(self.config.history.has_base && !request.is_for_base()),
+                crc_u: 0,
+                stripe: Default::default(),
+            },
+            Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
+            Request::Confirm if self.sealed_by_another.contains(&disk) => {
+                Reply::Refused(Status::StaleGeneration)
+            }
+            _ => Reply::Done,
+        };
+        Some(reply)
+    }
+
+    /// Notes what a request changes on a disk.
+    fn note_change(&mut self, d: usize, request: Request) {
+        if let Request::Write { version, span, .. } = request {
+            assert!(version > self.newest[d], "versions grow");
+            self.newest[d] = version;
+            if span.extent == 0 {
+                self.first[d].version = version;
+                self.first[d].valid |= span.mask();
+            }
+        }
+        if let Request::Zero { span, .. } = request
+            && d == 0
+        {
+            self.zeroed.push(span.extent);
+        }
+        if let Request::GiveUp { region, undo, .. } = request {
+            assert!(
+                !undo || !self.copied[d],
+                "mark removed before the copy was flushed"
+            );
+            self.given_up[d] = self.given_up[d] & !(1 << region) | u64::from(!undo) << region;
+        }
+        if let Request::Install { image, write, .. } = request {
+            self.unreadable &= d != 0 || write == 0;
+            self.first[d] = image;
+            self.copied[d] = true;
+            self.bad[d] &= !write;
+            self.rotted &= d != 1;
+            self.torn &= d != 0;
         }
     }
 

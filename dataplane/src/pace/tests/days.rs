@@ -79,6 +79,41 @@ struct Volume {
 }
 
 impl Volume {
+    fn new() -> Self {
+        Volume {
+            deadlines: Chore::ALL.map(|chore| match chore {
+                Chore::Scrub => Deadline::new(chore, SCRUB_MS),
+                _ => Deadline::new(chore, Limits::default().deadline_ms),
+            }),
+            waiting: [0, 0, 0, REGIONS],
+            working: [0; 4],
+            emptied: [0; 4],
+            turn: 0,
+        }
+    }
+
+    /// Ticks the deadlines, and notes how long each backlog has lasted.
+    fn tick(&mut self, now: u64, outcome: &mut Outcome) {
+        for chore in 0..4 {
+            let (resyncs, is_blocked) = (self.waiting[chore], self.is_blocked(chore));
+            let regions = resyncs + self.working[chore];
+            self.deadlines[chore].tick(
+                now,
+                Remaining {
+                    regions,
+                    resyncs,
+                    is_blocked,
+                },
+            );
+            if regions == 0 {
+                self.emptied[chore] = now;
+            } else if now.is_multiple_of(60_000) {
+                outcome.hours[chore] = outcome.hours[chore].max((now - self.emptied[chore]) / HOUR);
+                outcome.was_behind[chore] |= self.deadlines[chore].status().is_behind;
+            }
+        }
+    }
+
     fn is_due(&self, chore: usize) -> bool {
         self.deadlines[chore].is_due() && !self.is_blocked(chore)
     }
@@ -118,6 +153,19 @@ struct Outcome {
 }
 
 impl Node {
+    /// For each chore: the time that a region costs the disks, and the bytes that it costs an allowance. A changed region has so many
+    /// changed extents.
+    fn costs(&self, extents: f64) -> [(f64, u64); 4] {
+        let device = &self.device;
+        let (merge, merge_bytes) = merge_extent(self.run);
+        [
+            (device.time(REBUILD_MIB), MIB),
+            (extents * device.time(merge), (extents * merge_bytes) as u64),
+            (device.time(CODE_MIB), 5 * MIB),
+            (2.0 * device.time(READ_MIB), 0),
+        ]
+    }
+
     /// Each night a backup deletes a snapshot of every volume, and a day's change turns cold in the first one, which is coded. On
     /// the second day a disk of one of three nodes fails.
     fn live(&self, days: u64) -> Outcome {
@@ -125,27 +173,11 @@ impl Node {
         let runs = CHANGE * 256 / self.run;
         let (changed, blocks) = (runs.min(REGIONS), self.run.min(16));
         let extents = (CHANGE * 256 / blocks) as f64 / changed as f64;
-        let (merge, merge_bytes) = merge_extent(self.run);
-        // For each chore: the time that a region costs the disks, and the bytes that it costs an allowance.
-        let costs = [
-            (device.time(REBUILD_MIB), MIB),
-            (extents * device.time(merge), (extents * merge_bytes) as u64),
-            (device.time(CODE_MIB), 5 * MIB),
-            (2.0 * device.time(READ_MIB), 0),
-        ];
+        let costs = self.costs(extents);
         let lanes = self.disks as f64 * device.lanes;
         let backups = (VOLUMES as u64 * changed) as f64 * device.time(READ_MIB) / (lanes * 1e3 * DAY as f64);
         let free = 1.0 - GUESTS - backups.min(0.5);
-        let mut volumes = [(); VOLUMES].map(|()| Volume {
-            deadlines: Chore::ALL.map(|chore| match chore {
-                Chore::Scrub => Deadline::new(chore, SCRUB_MS),
-                _ => Deadline::new(chore, Limits::default().deadline_ms),
-            }),
-            waiting: [0, 0, 0, REGIONS],
-            working: [0; 4],
-            emptied: [0; 4],
-            turn: 0,
-        });
+        let mut volumes = [(); VOLUMES].map(|()| Volume::new());
         let (pressure, mut pacer, mut turns) = (Pressure::default(), Pacer::default(), DueTurns::default());
         // Volume, chore, and the time that the resync still needs.
         let mut resyncs: Vec<(usize, usize, f64)> = Vec::new();
@@ -159,24 +191,7 @@ impl Node {
                 } else if now == DAY + 14 * HOUR {
                     volume.waiting[Chore::Rebuild as usize] = 2 * REGIONS / (3 * self.disks);
                 }
-                for chore in 0..4 {
-                    let (resyncs, is_blocked) = (volume.waiting[chore], volume.is_blocked(chore));
-                    let regions = resyncs + volume.working[chore];
-                    volume.deadlines[chore].tick(
-                        now,
-                        Remaining {
-                            regions,
-                            resyncs,
-                            is_blocked,
-                        },
-                    );
-                    if regions == 0 {
-                        volume.emptied[chore] = now;
-                    } else if now % 60_000 == 0 {
-                        outcome.hours[chore] = outcome.hours[chore].max((now - volume.emptied[chore]) / HOUR);
-                        outcome.was_behind[chore] |= volume.deadlines[chore].status().is_behind;
-                    }
-                }
+                volume.tick(now, &mut outcome);
                 if self.has_deadlines && (0..4).any(|chore| volume.is_due(chore)) {
                     due.push(VolumeIndex(v as u16));
                 }
@@ -237,15 +252,7 @@ impl Node {
                         resyncs.push((v, chore, time / 2.0 + NETWORK_US));
                     }
                 }
-                // A resync keeps one lane of two disks busy, and may meet other resyncs there.
-                let speed = free / (1.0 + 2.0 * resyncs.len().saturating_sub(1) as f64 / lanes);
-                let step = resyncs.iter().map(|resync| resync.2 / speed).fold(us, f64::min);
-                us -= step;
-                resyncs.retain_mut(|(v, chore, time)| {
-                    *time -= step * speed;
-                    volumes[*v].working[*chore] -= u64::from(*time < 1.0);
-                    *time >= 1.0
-                });
+                us -= advance(&mut resyncs, &mut volumes, us, free, lanes);
             }
         }
         let unscrubbed = volumes
@@ -260,6 +267,26 @@ impl Node {
         );
         outcome
     }
+}
+
+/// Lets the resyncs work until one ends, or for `us`, on the `free` part of so many lanes. Returns the time that has passed.
+fn advance(
+    resyncs: &mut Vec<(usize, usize, f64)>,
+    volumes: &mut [Volume],
+    us: f64,
+    free: f64,
+    lanes: f64,
+) -> f64 {
+    // A resync keeps one lane of two disks busy, and may meet other resyncs there.
+    let speed = free / (1.0 + 2.0 * resyncs.len().saturating_sub(1) as f64 / lanes);
+    let step = resyncs.iter().map(|resync| resync.2 / speed).fold(us, f64::min);
+
+    resyncs.retain_mut(|(v, chore, time)| {
+        *time -= step * speed;
+        volumes[*v].working[*chore] -= u64::from(*time < 1.0);
+        *time >= 1.0
+    });
+    step
 }
 
 impl Outcome {
