@@ -426,42 +426,12 @@ impl Cluster {
             }
             mirror::Effect::Attached { power_lost } => {
                 owner.attached = true;
-                self.count("attached");
-                self.mark(&[8, self.now, id, u64::from(power_lost)]);
-                note!(self, "attached {id} power lost: {power_lost}");
-                if power_lost {
-                    self.report_lost_writes(tenant, "at attach")?;
-                    let owner = self
-                        .owners
-                        .get_mut(&id)
-                        .expect("the mirror that sent this effect should exist");
-                    if owner.old_guest {
-                        owner.ending = Some(Ending::Lost);
-                    }
-                }
+                self.owner_attached(id, tenant, power_lost)?;
             }
             mirror::Effect::Abandon { disk } => {
                 let uuid = owner.mirror.disk(disk);
                 let drive = self.drive(uuid).ok_or("an unknown disk is abandoned")?;
-                self.count("abandoned disk");
-                // A disk of the owner's node is down only when its last I/O has ended.
-                let hangs = self.faulty && self.drives[drive].node == self.seats[self.owners[&id].seat].node;
-                let delay = if hangs && self.random.one_in(2) {
-                    self.random.below(15_000_000)
-                } else {
-                    0
-                };
-                let entry = &mut self.drives[drive];
-                entry.slow_until = entry.slow_until.max(self.now + delay);
-                let turn = entry.turn;
-                self.after(
-                    delay,
-                    Event::Abandon {
-                        owner: id,
-                        drive,
-                        turn,
-                    },
-                );
+                self.abandon_soon(id, drive);
             }
             mirror::Effect::Fenced => {
                 self.count("fenced");
@@ -488,6 +458,47 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Judges what an owner reports when it begins to serve.
+    fn owner_attached(&mut self, id: u64, tenant: usize, power_lost: bool) -> Checked {
+        self.count("attached");
+        self.mark(&[8, self.now, id, u64::from(power_lost)]);
+        note!(self, "attached {id} power lost: {power_lost}");
+        if power_lost {
+            self.report_lost_writes(tenant, "at attach")?;
+            let owner = self
+                .owners
+                .get_mut(&id)
+                .expect("the mirror that sent this effect should exist");
+            if owner.old_guest {
+                owner.ending = Some(Ending::Lost);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a drive away from an owner that has given it up.
+    fn abandon_soon(&mut self, id: u64, drive: usize) {
+        self.count("abandoned disk");
+        // A disk of the owner's node is down only when its last I/O has ended.
+        let hangs = self.faulty && self.drives[drive].node == self.seats[self.owners[&id].seat].node;
+        let delay = if hangs && self.random.one_in(2) {
+            self.random.below(15_000_000)
+        } else {
+            0
+        };
+        let entry = &mut self.drives[drive];
+        entry.slow_until = entry.slow_until.max(self.now + delay);
+        let turn = entry.turn;
+        self.after(
+            delay,
+            Event::Abandon {
+                owner: id,
+                drive,
+                turn,
+            },
+        );
     }
 
     /// Ends an owner if its mirror says that it has to end.

@@ -12,6 +12,14 @@ use super::network::Ailment;
 use super::{Cluster, Event};
 use crate::sim::common::run::{Checked, note};
 
+/// What the faults of one moment hit.
+struct Targets {
+    node: usize,
+    drive: usize,
+    /// The drive that is lost for a while.
+    lost: usize,
+}
+
 impl Cluster {
     /// Starts the process of a node.
     pub(super) fn start(&mut self, node: usize, life: u64) -> Checked {
@@ -336,29 +344,11 @@ impl Cluster {
         }
         self.after(10_000, Event::Fault);
         if self.loss_pending {
-            let declared =
-                (0..self.sites.len()).all(|n| self.sites[n].gone.is_none() || self.is_declared_lost(n));
-            self.loss_pending = !declared;
+            self.loss_pending = !self.are_losses_declared();
             return Ok(());
         }
         let p = self.profile;
-        let node = self.random.below(self.sites.len() as u64) as usize;
-        let drive = self.random.below(self.drives.len() as u64) as usize;
-        let owner = self
-            .serving(self.aim())
-            .map(|id| self.seats[self.owners[&id].seat].node);
-        // Half of the faults hit the owner's node.
-        let node = if self.random.one_in(2) {
-            owner.unwrap_or(node)
-        } else {
-            node
-        };
-        // In runs with rot, faults of a node and temporary losses of a disk hit the rotting disk, so that the other replicas
-        // stay available.
-        let (node, lost) = match self.victim {
-            Some(victim) => (self.drives[victim].node, victim),
-            None => (node, drive),
-        };
+        let Targets { node, drive, lost } = self.draw_targets();
         let mut happens = |rate: u64| rate != 0 && self.random.below(rate) < 10;
         let (kill, power, blackout) = (happens(p.kill), happens(p.power), happens(p.blackout));
         let (pause, cut, isolate, snap) = (
@@ -386,11 +376,7 @@ impl Cluster {
             return self.replace_by_image(drive);
         }
         if stuck && self.drives[drive].store.is_some() {
-            self.count("stuck disk");
-            let until = self.now + self.random.range(100_000, 12_000_000);
-            let entry = &mut self.drives[drive];
-            entry.stuck_until = until;
-            entry.slow_until = entry.slow_until.max(until);
+            self.get_stuck(drive);
         }
         if resize {
             self.resize();
@@ -412,17 +398,10 @@ impl Cluster {
             self.start_partition();
         }
         if isolate && !self.sites[node].isolated {
-            self.count("node cut off from the quorum only");
-            self.sites[node].isolated = true;
-            let delay = self.random.range(500_000, 15_000_000);
-            self.after(delay, Event::Rejoin { node });
+            self.isolate(node);
         }
         if snap {
-            let to = (node + 1 + self.random.below(self.sites.len() as u64 - 1) as usize) % self.sites.len();
-            if self.sites[node].up {
-                self.count("connection broken");
-                self.break_connection(node, to);
-            }
+            self.snap(node);
         }
         if leader {
             self.new_leader()?;
@@ -431,21 +410,11 @@ impl Cluster {
             self.count("no quorum for a while");
             self.raft.stalled_until = self.now + self.random.range(500_000, 20_000_000);
         }
-        if leave
-            && let Some(id) = self.serving(self.aim())
-            && self.sites[self.seats[self.owners[&id].seat].node].running()
-        {
-            self.count("detach requested");
-            self.owners
-                .get_mut(&id)
-                .expect("the owner that `serving` returned should exist")
-                .detaching = Some(self.now);
-            self.mirror(id, |mirror, out| mirror.detach(out))?;
+        if leave {
+            self.detach_owner()?;
         }
         if loss {
-            let power = self.random.one_in(2);
-            self.count(if power { "disk lost power" } else { "disk lost" });
-            self.lose_drive(lost, power)?;
+            self.lose_for_a_while(lost)?;
         }
         if destroy {
             self.destroy(drive)?;
@@ -465,20 +434,99 @@ impl Cluster {
             self.stop(node, true)?;
         }
         if blackout {
-            let power = self.random.one_in(2);
-            self.count(if power {
-                "all nodes lost power"
-            } else {
-                "all nodes killed"
-            });
-            for node in 0..self.sites.len() {
-                if self.sites[node].gone.is_none() {
-                    self.stop(node, power)?;
-                }
+            self.black_out()?;
+        }
+        Ok(())
+    }
+
+    fn lose_for_a_while(&mut self, drive: usize) -> Checked {
+        let power = self.random.one_in(2);
+        self.count(if power { "disk lost power" } else { "disk lost" });
+        self.lose_drive(drive, power)
+    }
+
+    /// Whether the control state knows of every node that is gone for good.
+    fn are_losses_declared(&self) -> bool {
+        (0..self.sites.len()).all(|n| self.sites[n].gone.is_none() || self.is_declared_lost(n))
+    }
+
+    fn draw_targets(&mut self) -> Targets {
+        let node = self.random.below(self.sites.len() as u64) as usize;
+        let drive = self.random.below(self.drives.len() as u64) as usize;
+        let owner = self
+            .serving(self.aim())
+            .map(|id| self.seats[self.owners[&id].seat].node);
+        // Half of the faults hit the owner's node.
+        let node = if self.random.one_in(2) {
+            owner.unwrap_or(node)
+        } else {
+            node
+        };
+        // In runs with rot, faults of a node and temporary losses of a disk hit the rotting disk, so that the other replicas
+        // stay available.
+        let (node, lost) = match self.victim {
+            Some(victim) => (self.drives[victim].node, victim),
+            None => (node, drive),
+        };
+        Targets { node, drive, lost }
+    }
+
+    /// Lets a drive answer nothing for a while.
+    fn get_stuck(&mut self, drive: usize) {
+        self.count("stuck disk");
+        let until = self.now + self.random.range(100_000, 12_000_000);
+        let entry = &mut self.drives[drive];
+        entry.stuck_until = until;
+        entry.slow_until = entry.slow_until.max(until);
+    }
+
+    /// Cuts a node off from the quorum for a while.
+    fn isolate(&mut self, node: usize) {
+        self.count("node cut off from the quorum only");
+        self.sites[node].isolated = true;
+        let delay = self.random.range(500_000, 15_000_000);
+        self.after(delay, Event::Rejoin { node });
+    }
+
+    /// Breaks the connection from a node to another.
+    fn snap(&mut self, node: usize) {
+        let to = (node + 1 + self.random.below(self.sites.len() as u64 - 1) as usize) % self.sites.len();
+        if self.sites[node].up {
+            self.count("connection broken");
+            self.break_connection(node, to);
+        }
+    }
+
+    /// Asks a serving owner to detach.
+    fn detach_owner(&mut self) -> Checked {
+        if let Some(id) = self.serving(self.aim())
+            && self.sites[self.seats[self.owners[&id].seat].node].running()
+        {
+            self.count("detach requested");
+            self.owners
+                .get_mut(&id)
+                .expect("the owner that `serving` returned should exist")
+                .detaching = Some(self.now);
+            self.mirror(id, |mirror, out| mirror.detach(out))?;
+        }
+        Ok(())
+    }
+
+    /// Kills all nodes, or takes their power.
+    fn black_out(&mut self) -> Checked {
+        let power = self.random.one_in(2);
+        self.count(if power {
+            "all nodes lost power"
+        } else {
+            "all nodes killed"
+        });
+        for node in 0..self.sites.len() {
+            if self.sites[node].gone.is_none() {
+                self.stop(node, power)?;
             }
-            if power {
-                self.rescue()?;
-            }
+        }
+        if power {
+            self.rescue()?;
         }
         Ok(())
     }

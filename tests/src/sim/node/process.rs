@@ -6,7 +6,7 @@ use unibody_dataplane::config::{Change, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::ids::{DiskUuid, EXTENT, PowerId};
 use unibody_dataplane::mirror::{Limits, Mirror, Phase};
 use unibody_dataplane::store::layout::Layout;
-use unibody_dataplane::store::{OpenError, OpenOptions, Store};
+use unibody_dataplane::store::{OpenError, OpenOptions, OpenReport, Store};
 use unibody_state::planner::Placer;
 use unibody_state::{Applied, Command, Disk, NodeId};
 
@@ -129,49 +129,7 @@ impl World {
         let blown = entry.disk.blown();
         entry.disk.set_fuse(None);
         match opened {
-            Ok((mut store, report)) => {
-                if self.profile.has_junk() {
-                    store.erase_in_background();
-                }
-                store.set_write_through(self.profile.is_write_through());
-                let remembered = store.power() != entry.power;
-                entry.position = entry.position.max(store.position());
-                let stats = store.stats();
-                let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
-                // The guest also writes the last extent of the volume.
-                entry.worn_out = usable
-                    <= self.profile.spread
-                        * if self.profile.snapshots == 0 {
-                            1
-                        } else {
-                            super::snapshots::RECORDS
-                        };
-                entry.store = Some(store);
-                (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
-                (entry.tags, entry.reads) = Default::default();
-                note!(self, "open {node} {report:?}");
-                self.mark(&[
-                    7,
-                    self.now,
-                    node as u64,
-                    report.replayed_blocks,
-                    report.in_doubt_regions,
-                ]);
-                self.add("journal blocks replayed", report.replayed_blocks);
-                self.add("disk with a record of lost writes", u64::from(remembered));
-                self.add("regions in doubt", report.in_doubt_regions);
-                self.add("clean openings", u64::from(report.clean));
-                self.add("damage found at opening", u64::from(!report.damage.is_empty()));
-                if !report.damage.is_empty()
-                    && self.profile.damage == Damage::None
-                    && !self.nodes[node].replaced
-                {
-                    return Err(format!("disk {node} was found damaged: {:?}", report.damage));
-                }
-                self.record(node)?;
-                let uuid = self.nodes[node].uuid;
-                self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
-            }
+            Ok((store, report)) => self.opened(node, store, &report),
             Err(OpenError::Older { found, recorded })
                 if self.nodes[node].replaced
                     || self.profile.damage == Damage::Within && node == self.victim =>
@@ -206,6 +164,49 @@ impl World {
                 Err(format!("disk {node} does not open: {error}"))
             }
         }
+    }
+
+    /// Puts the store of a disk that has opened into service.
+    fn opened(&mut self, node: usize, mut store: Store, report: &OpenReport) -> Checked {
+        let entry = &mut self.nodes[node];
+        if self.profile.has_junk() {
+            store.erase_in_background();
+        }
+        store.set_write_through(self.profile.is_write_through());
+        let remembered = store.power() != entry.power;
+        entry.position = entry.position.max(store.position());
+        let stats = store.stats();
+        let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
+        // The guest also writes the last extent of the volume.
+        entry.worn_out = usable
+            <= self.profile.spread
+                * if self.profile.snapshots == 0 {
+                    1
+                } else {
+                    super::snapshots::RECORDS
+                };
+        entry.store = Some(store);
+        (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
+        (entry.tags, entry.reads) = Default::default();
+        note!(self, "open {node} {report:?}");
+        self.mark(&[
+            7,
+            self.now,
+            node as u64,
+            report.replayed_blocks,
+            report.in_doubt_regions,
+        ]);
+        self.add("journal blocks replayed", report.replayed_blocks);
+        self.add("disk with a record of lost writes", u64::from(remembered));
+        self.add("regions in doubt", report.in_doubt_regions);
+        self.add("clean openings", u64::from(report.clean));
+        self.add("damage found at opening", u64::from(!report.damage.is_empty()));
+        if !report.damage.is_empty() && self.profile.damage == Damage::None && !self.nodes[node].replaced {
+            return Err(format!("disk {node} was found damaged: {:?}", report.damage));
+        }
+        self.record(node)?;
+        let uuid = self.nodes[node].uuid;
+        self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
     }
 
     pub(super) fn open(&mut self, node: usize, boot: u64) -> Checked {

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use unibody_dataplane::config::{Outcome, VolumeConfig};
+use unibody_dataplane::config::{Outcome, Proposal, VolumeConfig};
 use unibody_dataplane::disk::{Completion, Io};
 use unibody_dataplane::ids::{BootId, DiskUuid, PowerId};
-use unibody_dataplane::mirror::{self, Mirror};
-use unibody_dataplane::replica::{Reply, Request};
+use unibody_dataplane::mirror::{self, Mirror, RequestId, VolumeDisk};
+use unibody_dataplane::replica::{Header, Reply, Request};
 use unibody_dataplane::store::{self, Position, Store, Tag};
 use unibody_state::{Applied, Command, FORMAT, NodeId, State, planner};
 
@@ -238,28 +238,7 @@ impl World {
                 owner,
                 name,
                 proposal,
-            } => {
-                // The owner may have ended. Its proposal is still committed if there is no new owner.
-                let command = Command::Propose { name, proposal };
-                let before = self.config();
-                let Ok(Applied::Outcome(outcome)) = self.control.apply(&command) else {
-                    return Err("a proposal was refused".into());
-                };
-                let kind = match outcome {
-                    Outcome::Committed(_) => 1,
-                    Outcome::Moved(_) => 2,
-                    Outcome::Fenced => 3,
-                };
-                note!(self, "decided {kind} {command:?}");
-                self.mark(&[4, self.now, owner, kind]);
-                self.may_lose_source(&before, &command);
-                if before.code.columns != self.config().code.columns {
-                    self.aim_fault(6);
-                }
-                let delay = self.message_delay() * 3;
-                self.after(delay, Event::Decided { owner, outcome });
-                Ok(())
-            }
+            } => self.decide(owner, name, proposal),
             Event::Decided { owner, outcome } => {
                 if owner != self.owner {
                     return Ok(());
@@ -296,16 +275,35 @@ impl World {
             Event::Fault => self.fault(),
             Event::AimedFault if self.faulty => self.draw_faults(3_000),
             Event::AimedFault => Ok(()),
-            Event::Abandon { node, line } => {
-                if self.nodes[node].line == line {
-                    self.lose_disk(node, false)
-                } else {
-                    Ok(())
-                }
-            }
+            Event::Abandon { node, line } if self.nodes[node].line == line => self.lose_disk(node, false),
+            Event::Abandon { .. } => Ok(()),
             Event::SourceLost { disk, power } => self.source_lost(disk, power),
             Event::Restart { owner, attempts } => self.continue_restart(owner, attempts),
         }
+    }
+
+    /// Commits a proposal, and sends its outcome to the owner.
+    fn decide(&mut self, owner: u64, name: String, proposal: Proposal) -> Checked {
+        // The owner may have ended. Its proposal is still committed if there is no new owner.
+        let command = Command::Propose { name, proposal };
+        let before = self.config();
+        let Ok(Applied::Outcome(outcome)) = self.control.apply(&command) else {
+            return Err("a proposal was refused".into());
+        };
+        let kind = match outcome {
+            Outcome::Committed(_) => 1,
+            Outcome::Moved(_) => 2,
+            Outcome::Fenced => 3,
+        };
+        note!(self, "decided {kind} {command:?}");
+        self.mark(&[4, self.now, owner, kind]);
+        self.may_lose_source(&before, &command);
+        if before.code.columns != self.config().code.columns {
+            self.aim_fault(6);
+        }
+        let delay = self.message_delay() * 3;
+        self.after(delay, Event::Decided { owner, outcome });
+        Ok(())
     }
 
     fn tick(&mut self) -> Checked {
@@ -489,30 +487,7 @@ impl World {
                     id,
                     header,
                     request,
-                } => {
-                    let uuid = self.mirror.as_ref().expect("a mirror should exist").disk(disk);
-                    let node = self.node(uuid).ok_or("a request to an unknown disk")?;
-                    if !self.nodes[node].up {
-                        return Err(format!("a request to a disk that is down: {request:?}"));
-                    }
-                    note!(self, "send {node} {id:?} {}", brief_request(&request));
-                    self.watch_coding(&request)?;
-                    let (boot, line, owner) = (self.nodes[node].boot, self.nodes[node].line, self.owner);
-                    let time = (self.now + self.message_delay()).max(self.nodes[node].last_in + 1);
-                    self.nodes[node].last_in = time;
-                    self.at(
-                        time,
-                        Event::Deliver {
-                            node,
-                            boot,
-                            line,
-                            owner,
-                            id,
-                            header,
-                            request,
-                        },
-                    );
-                }
+                } => self.send_request(disk, id, header, request)?,
                 mirror::Effect::ZeroFill { data, len } => crate::sim::common::op::fill_zeros(data, len),
                 mirror::Effect::Copy { from, to, len } => crate::sim::common::op::copy(from, to, len),
                 mirror::Effect::Merge { op, head, tail } => {
@@ -582,6 +557,33 @@ impl World {
             self.report_lost_writes("in service")?;
             self.crash(false, true)?;
         }
+        Ok(())
+    }
+
+    /// Sends a request of the mirror to a disk, behind the earlier ones.
+    fn send_request(&mut self, disk: VolumeDisk, id: RequestId, header: Header, request: Request) -> Checked {
+        let uuid = self.mirror.as_ref().expect("a mirror should exist").disk(disk);
+        let node = self.node(uuid).ok_or("a request to an unknown disk")?;
+        if !self.nodes[node].up {
+            return Err(format!("a request to a disk that is down: {request:?}"));
+        }
+        note!(self, "send {node} {id:?} {}", brief_request(&request));
+        self.watch_coding(&request)?;
+        let (boot, line, owner) = (self.nodes[node].boot, self.nodes[node].line, self.owner);
+        let time = (self.now + self.message_delay()).max(self.nodes[node].last_in + 1);
+        self.nodes[node].last_in = time;
+        self.at(
+            time,
+            Event::Deliver {
+                node,
+                boot,
+                line,
+                owner,
+                id,
+                header,
+                request,
+            },
+        );
         Ok(())
     }
 
