@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 
 use super::codec::RECORDS_PER_PAGE;
-use super::ops::{List, OpId};
+use super::op_id::OpId;
+use super::ops::List;
 
 /// The smallest cache, frames.
 pub(super) const FRAMES_MIN: usize = 8;

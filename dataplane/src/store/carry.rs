@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 
 use super::codec::{ExtentRecord, Record};
 use super::entries::{CARRIED_ENTRY, CHUNK_CHANGE, ENTRY_MAX, Entry, looks_like_header};
-use super::ops::{OPS_MAX, OpId, Step, Wipe};
+use super::op_id::OpId;
+use super::ops::{OPS_MAX, Step, Wipe};
 use super::{Effect, Store, Tag};
 use crate::checksum;
 use crate::ids::{BLOCK, BlockMask, EXTENTS_PER_REGION, mask_runs};

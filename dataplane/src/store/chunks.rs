@@ -1,7 +1,8 @@
 //! Creating and dropping replicas in the chunk table. The extents of a dropped replica are freed in the background.
 
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::{Effect, Store, Tag};
 use crate::ids::{Generation, Version};
 use crate::replica::{ChunkRef, Header, Request, Status};

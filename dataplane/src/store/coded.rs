@@ -2,7 +2,8 @@
 
 use super::codec::{ExtentRecord, FORMAT_STRIPES, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::tables::ABSENT;
 use super::{Effect, Store};
 use crate::code::role;

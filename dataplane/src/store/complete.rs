@@ -1,7 +1,8 @@
 //! Handling of I/O completions.
 
 use super::codec::{RECORD, RECORDS_PER_PAGE, Record};
-use super::ops::{List, NIL, OpId, Step};
+use super::op_id::OpId;
+use super::ops::{List, NIL, Step};
 use super::thin::ZEROS;
 use super::{Effect, Failure, Kind, Store};
 use crate::checksum::Crc;

@@ -4,7 +4,8 @@
 //! A digest is not ordered with other operations: the owner locks the range if it needs a stable result.
 
 use super::codec::ExtentRecord;
-use super::ops::{NIL, OpId, Step};
+use super::op_id::OpId;
+use super::ops::{NIL, Step};
 use super::tables::{ABSENT, Chunk, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};

@@ -13,7 +13,8 @@ use std::collections::VecDeque;
 
 use super::codec::{ExtentRecord, RECORDS_PER_PAGE, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::{Effect, Store};
 use crate::ids::BlockMask;
 use crate::planted::{self, Bug};

@@ -3,7 +3,8 @@
 //! An operation that needs durable journal blocks first waits until they are written. Only one flush is in flight at a
 //! time; operations that arrive meanwhile wait for the next one. On a device without a volatile cache, a flush ends at once.
 
-use super::ops::{List, OpId, Step};
+use super::op_id::OpId;
+use super::ops::{List, Step};
 use super::{Effect, Kind, Store, token};
 use crate::disk::Io;
 use crate::replica::Reply;

@@ -7,7 +7,8 @@
 
 use super::codec::{ChunkState, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Reclaim, Step};
+use super::op_id::OpId;
+use super::ops::{Reclaim, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;

@@ -1,7 +1,8 @@
 //! An install replaces an extent with the exact image that the owner sends. Resync, repair and adoption use installs.
 
 use super::codec::{FORMAT_LOG, Record};
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::write::Found;
 use super::{Effect, Failure, Store};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask, Version, mask_runs};

@@ -8,7 +8,7 @@
 
 use super::codec::{ExtentRecord, Record};
 use super::entries::ENTRY_MAX;
-use super::ops::OpId;
+use super::op_id::OpId;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::Version;

@@ -4,7 +4,8 @@
 //! region can pass for a torn write. So only those regions are marked ahead whose records, if any, a snapshot has frozen.
 
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::tables::ABSENT;
 use super::{Effect, Store};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, REGIONS_PER_CHUNK, Version};

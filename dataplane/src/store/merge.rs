@@ -7,7 +7,8 @@
 
 use super::codec::{ExtentRecord, FORMAT_MERGES, RECORDS_PER_PAGE, Record};
 use super::entries::{Entry, looks_like_header};
-use super::ops::{OpId, Wipe};
+use super::op_id::OpId;
+use super::ops::Wipe;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::checksum::{self, Crc};

@@ -51,6 +51,7 @@ mod log;
 pub mod loss_mark;
 mod marks;
 mod merge;
+mod op_id;
 pub mod open;
 mod ops;
 mod overlay;
@@ -96,8 +97,9 @@ use journal::Journal;
 use layout::Layout;
 use log::Log;
 use loss_mark::Marker;
+use op_id::OpId;
 pub use open::{OpenError, OpenOptions, OpenReport};
-use ops::{OpId, Ops};
+use ops::Ops;
 pub use position::Position;
 use raise::Raise;
 pub(crate) use reserve::Reserve;
@@ -483,7 +485,7 @@ impl Store {
         self.forget_raise();
         self.thin.iter_mut().for_each(Thin::forget_waiting);
         // The device may use the memory of a request until its I/O has ended: such requests are answered then.
-        for id in OpId::all() {
+        for id in Ops::ids() {
             if self.ops.is_used(id) && self.ops[id].ios == 0 {
                 self.end(id, Reply::Refused(Status::DiskFailed), out);
                 self.ops.forget_waiting();

@@ -8,6 +8,7 @@
 //! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
+use super::op_id::OpId;
 use crate::ids::{BlockMask, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
@@ -22,20 +23,6 @@ pub(super) const QUICK_FREES_MAX: usize = 1024;
 pub(super) const NIL: u32 = u32::MAX;
 
 const BUCKETS: usize = 4096;
-
-/// The place of an operation in [`Ops`]. The token of an I/O carries the number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct OpId(pub(super) u32);
-
-impl OpId {
-    /// The end of a list of operations.
-    pub(super) const NONE: OpId = OpId(u32::MAX);
-
-    /// All places, in use or not.
-    pub(super) fn all() -> impl DoubleEndedIterator<Item = OpId> {
-        (0..OPS_MAX as u32).map(OpId)
-    }
-}
 
 /// The current step of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -300,7 +287,7 @@ impl Ops {
         };
         Ops {
             all: (0..OPS_MAX).map(|_| empty()).collect(),
-            free: OpId::all().rev().collect(),
+            free: Ops::ids().rev().collect(),
             buckets: vec![List::EMPTY; BUCKETS],
             frees: 0,
             ready: List::EMPTY,
@@ -309,6 +296,11 @@ impl Ops {
             seals: 0,
             is_held_up: false,
         }
+    }
+
+    /// All places, in use or not.
+    pub(super) fn ids() -> impl DoubleEndedIterator<Item = OpId> {
+        (0..OPS_MAX as u32).map(OpId)
     }
 
     /// Allocates an operation for a request. Returns `None` if all are in use.
@@ -673,7 +665,7 @@ impl Ops {
         if !self[ended].is_owners() {
             return;
         }
-        for id in OpId::all() {
+        for id in Ops::ids() {
             let op = &mut self[id];
             let waits = op.used
                 && op.older > 0

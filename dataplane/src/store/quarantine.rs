@@ -5,7 +5,8 @@
 
 use super::codec::Record;
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Reclaim, Step};
+use super::op_id::OpId;
+use super::ops::{Reclaim, Step};
 use super::{Effect, Failure, Store};
 
 impl Store {

@@ -5,7 +5,7 @@
 //! superblock still has the old format, no new record was written, and all begins again.
 
 use super::codec::{FORMAT_STAMPS, Superblock};
-use super::ops::OpId;
+use super::op_id::OpId;
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::BLOCK;

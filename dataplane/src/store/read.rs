@@ -1,6 +1,7 @@
 //! Reading blocks: the record says which blocks have data, and their checksums.
 
-use super::ops::{Early, OpId, Step};
+use super::op_id::OpId;
+use super::ops::{Early, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{Completion, Io};

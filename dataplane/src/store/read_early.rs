@@ -2,7 +2,8 @@
 //!
 //! The data counts only where the record turns out to have it, with the same CRC-32U. All other blocks are read as usual.
 
-use super::ops::{Early, OpId};
+use super::op_id::OpId;
+use super::ops::Early;
 use super::{Effect, Kind, Store, token};
 use crate::disk::{Completion, Io};
 use crate::ids::{BLOCK, BLOCKS_PER_EXTENT, BlockMask};

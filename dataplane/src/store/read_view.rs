@@ -3,7 +3,8 @@
 //! The read walks down the records, and may wait for a page at each. Its blocks are locked, so other changes of the extent
 //! can only add records that do not know them.
 
-use super::ops::{Early, OpId, Step};
+use super::op_id::OpId;
+use super::ops::{Early, Step};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::history::HEAD;

@@ -4,7 +4,8 @@
 //! Writes that need a slot only because a snapshot keeps the old one stop earlier, so that other volumes can still grow.
 
 use super::Store;
-use super::ops::{OpId, Reclaim};
+use super::op_id::OpId;
+use super::ops::Reclaim;
 use super::tables::ABSENT;
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
 use crate::replica::{Cover, Request};

@@ -7,7 +7,8 @@
 
 use super::codec::{ChunkState, FORMAT_STAMPS};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::{Effect, Store};
 use crate::ids::{Generation, Version, VolumeId};
 use crate::replica::{Age, Held, Reply, Request, Sealed, Status};

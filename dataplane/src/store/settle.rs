@@ -1,7 +1,8 @@
 //! Settling a region in doubt, and giving up a region that has no good copy. Both change one region of a chunk.
 
 use super::entries::ENTRY_MAX;
-use super::ops::{OpId, Step};
+use super::op_id::OpId;
+use super::ops::Step;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version, mask_runs};

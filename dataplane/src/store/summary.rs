@@ -3,7 +3,7 @@
 //! Two replicas have the same hash where their digests would agree. A summary is not ordered with other operations: the owner
 //! ignores the regions that it has changed meanwhile.
 
-use super::ops::OpId;
+use super::op_id::OpId;
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Store};
 use crate::history::HEAD;

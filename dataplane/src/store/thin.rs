@@ -9,7 +9,8 @@
 //! the disk was opened; to allocate a range again costs nothing.
 
 use super::codec::RECORDS_PER_PAGE;
-use super::ops::{List, OPS_MAX, OpId};
+use super::op_id::OpId;
+use super::ops::{List, OPS_MAX};
 use super::tables::{ABSENT, EMPTY};
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::{BlockIo, Io, IoError};

@@ -7,7 +7,8 @@
 
 use super::codec::{ExtentRecord, FORMAT_EPOCHS, FORMAT_LOG, RECORD, RECORDS_PER_PAGE, Record};
 use super::entries::{ENTRY_MAX, Entry};
-use super::ops::{NIL, OpId, Step, Wipe};
+use super::op_id::OpId;
+use super::ops::{NIL, Step, Wipe};
 use super::tables::{ABSENT, EMPTY};
 use super::thin::ZEROS;
 use super::window::Taken;
