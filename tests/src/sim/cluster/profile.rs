@@ -332,9 +332,12 @@ impl Profile {
         }
     }
 
-    /// A run without faults.
+    /// A run without faults. No answer of the consensus is lost either, since the repeated proposals can outlast an operation's timeout.
     pub fn calm(seed: u64) -> Self {
-        Profile::draw(seed).without_faults()
+        Profile {
+            lost_answer: 0,
+            ..Profile::draw(seed).without_faults()
+        }
     }
 
     fn without_faults(self) -> Self {
