@@ -1,6 +1,6 @@
 //! Takes a new generation under a running guest, before the versions of the present one are used up.
 //!
-//! After [`Limits::versions`] versions the owner asks for the next generation ([`Effect::NewGeneration`])
+//! After [`Limits::versions`](crate::mirror::Limits::versions) versions the owner asks for the next generation ([`Effect::NewGeneration`])
 //! while I/O goes on. After twice as many, requests wait for it, so no version is used twice or exceeds its
 //! bits.
 //!

@@ -1,7 +1,7 @@
 //! Verifies and compares regions in the background. Otherwise corruption of data that is never read would go unnoticed
 //! until the last good copy is gone.
 //!
-//! Regions are verified evenly over [`Limits::scrub_ms`]: all replicas of a region are read, checked and
+//! Regions are verified evenly over [`Limits::scrub_ms`](crate::mirror::Limits::scrub_ms): all replicas of a region are read, checked and
 //! compared, and bad or differing blocks are rewritten (`sync`). Operations on the region wait for some milliseconds.
 //!
 //! The period is its deadline (`catch_up`).
@@ -9,7 +9,7 @@
 //! A checksum can miss a lost write. So some regions also have their bytes compared (`bytes`), others in each round.
 //!
 //! Each owner also compares the records of all disks, because a disk may have been rolled back to an older image.
-//! Regions in doubt are resynced before their next use; the others follow within [`Limits::compare_ms`]. The progress
+//! Regions in doubt are resynced before their next use; the others follow within [`Limits::compare_ms`](crate::mirror::Limits::compare_ms). The progress
 //! of earlier owners is not known. A volume that was never written has nothing to compare.
 //!
 //! An owner begins at a place that depends on its generation, so that a volume that is attached often does
