@@ -8,148 +8,77 @@
 //! * Before the first I/O to a region its in-sync replicas are equal.
 //! * A replica is promoted only when it is equal, flushed, and has had every write since.
 //!
-//! [`Mirror`] consists of parts, each in a file of its own that knows nothing of `Mirror`:
-//! * `types`, `limits`: the interface. `slab`, `set`: tables and sets of chunks.
-//! * `piece`: operations and their pieces. `conflicts`: block locks. `write_order`: writes in flight. `edge_memory`:
-//!   memory for the edge blocks of unaligned writes.
-//! * `disk`: disks. `requests`: requests to them. `flushes`: durability and flush waiters. `versions`: versions of
-//!   writes.
-//! * `chunk`, `chunk_table`: chunks and their replicas. `agenda`: chunks with pending work. `tally`: counts for the
-//!   status.
-//! * `task`, `sync_queue`, `schedule`: running, queued and background resyncs of regions. `plan`: the target content of
-//!   an extent in a resync. `timeouts`: the timeout of operations. `sweep_queue`: regions to sweep.
-//!   `walk`: the progress of a pass. `deadline`: the least pace of background work.
-//!
-//! All other files only add methods to `Mirror`, and no file imports them:
-//! * An operation: `submit`, `locks`, then `read`, or `edges` and `write`, then `answers` and `finish`. `late`: overdue
-//!   requests. `direct`: reads that need no operation. `prefetch_hint`: memory to prefetch.
-//! * Disks: `disks`, `send`, `flush`, `replicas`, `stamps`.
-//! * Chunks: `attach`, `load`, `attend` (checked by `audit`), `trust`, `create`. `propose` and `follow`: the
-//!   control state. `renew`: the next generation.
-//! * Resync: `regions`, `spread`, `summary`, `sync`, `compare`, `bytes`, `copy`, `repair`, `torn`, and `scrub`, `hash` and `verify` for the background.
-//! * Snapshots: `cut` takes one, `sweep` and `merge` free what deleted ones held, `room` makes writes wait for that, `discard`
-//!   hides their data, `bases` reads what a clone never wrote, and `base_holes` finds where there is nothing to hide.
+//! `parts` has the tables and queues of which [`Mirror`] consists. They know nothing of it. The other folders add methods to
+//! `Mirror`, and import nothing from each other:
+//! * `io`: the path of an operation.
+//! * `disks`: seals, requests, flushes and stamps.
+//! * `chunks`: the attach, which replicas are trusted, and the control state.
+//! * `resync`: makes the replicas of a region equal.
+//! * `snapshots`: cuts, sweeps and the bases of a clone.
 //! * `coding`: the stripes beneath a coded volume.
-//! * `catch_up`: background work that is due.
-//! * `damage`: blocks without a valid copy.
-//! * `status`; `waiting`: what operations wait for; `rest`: when no tick is needed.
 //!
-//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed resync
-//! tasks with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Tasks and edge buffers that are only
+//! `status` reports the state, and `rest` tells when no tick is needed.
+//!
+//! Bounds: `Limits::ops` operations, [`WINDOW`] pieces for each, a request per piece and replica, `Limits::sync` or allowed
+//! resyncs with 1 MiB of private memory each, and `Limits::edges` unaligned pieces. Resyncs and edge buffers that are only
 //! kept for requests stuck at abandoned disks do not count towards these limits. Tables grow up to their bound and
 //! never shrink.
 //!
 //! Deliberately absent: clocks, threads, randomness, hashing with a random order, network, knowledge of local
 //! and remote.
 
-mod agenda;
-mod answers;
-mod attach;
-mod attend;
-#[cfg(debug_assertions)]
-mod audit;
-mod base_holes;
-mod bases;
-mod bytes;
-mod catch_up;
-mod chunk;
-mod chunk_table;
+mod chunks;
 mod coding;
-mod compare;
-mod conflicts;
-mod copy;
-mod create;
-mod cut;
-mod damage;
-pub(crate) mod deadline;
-mod direct;
-mod discard;
-mod disk;
 mod disks;
-mod edge_memory;
-mod edges;
-mod finish;
-mod flush;
-mod flushes;
-mod follow;
-mod hash;
-mod late;
-mod limits;
-mod load;
-mod locks;
-mod merge;
-mod missing;
-mod piece;
-mod plan;
-mod prefetch_hint;
-mod propose;
-mod read;
-mod regions;
-mod renew;
-mod repair;
-mod replicas;
-mod requests;
+mod io;
+mod parts;
 mod rest;
-mod room;
-mod salvage;
-mod schedule;
-mod scrub;
-mod send;
-mod set;
-mod slab;
-mod spread;
-mod stamps;
+mod resync;
+mod snapshots;
 mod status;
-mod submit;
-mod summary;
-mod sweep;
-mod sweep_queue;
-mod sync;
-mod sync_queue;
-mod tally;
-mod task;
 #[cfg(test)]
 mod tests;
-mod timeouts;
-mod torn;
-mod trust;
-mod types;
-mod verify;
-mod versions;
-mod waiting;
-mod walk;
-mod write;
-mod write_order;
-mod young_zeros;
 
 use std::collections::BTreeMap;
 
-use agenda::Agenda;
-use chunk_table::Chunks;
-use conflicts::Conflicts;
-use deadline::Deadline;
-use disk::Disks;
-use edge_memory::EdgeMemory;
-use flushes::Flushes;
-pub use limits::{Limits, SHORT_OF_SPACE, WINDOW};
-use piece::{Op, Ops, Piece};
-use requests::{Pending, Requests};
-use schedule::{Compares, Scrub};
-use slab::Slab;
-use sweep_queue::SweepQueue;
-use sync_queue::SyncQueue;
-use tally::{Counts, Tally};
-use task::{Task, Unreadable};
-use timeouts::Timeouts;
-pub use types::{
+use chunks::attach::Attachment;
+use chunks::propose::Proposed;
+use disks::stamps::Stamping;
+use io::read::Reads;
+use parts::agenda::Agenda;
+use parts::chunk_table::Chunks;
+use parts::conflicts::Conflicts;
+#[cfg(test)]
+pub(crate) use parts::deadline;
+use parts::disk::Disks;
+use parts::edge_memory::EdgeMemory;
+use parts::flushes::Flushes;
+use parts::index::{ChunkNo, PieceId, ResyncId, Table};
+pub use parts::limits::{Limits, SHORT_OF_SPACE, WINDOW};
+use parts::piece::{Op, Ops, Piece};
+use parts::requests::{Pending, Purpose, Requests};
+use parts::resync::{Resync, Unreadable};
+use parts::schedule::Compares;
+use parts::slab::Slab;
+use parts::sweep_queue::SweepQueue;
+use parts::sync_queue::SyncQueue;
+use parts::tally::{Counts, Tally};
+use parts::timeouts::Timeouts;
+pub use parts::types::{
     Allowance, Backlog, BlockPlace, Chore, ChoreStatus, CodingStatus, Correction, Damage, DirectFlight,
-    DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RequestId,
-    TASKS_USUAL, Verification, VolumeDisk, Wait,
+    DirectRead, Divergence, Effect, HashPass, MirrorStatus, OpError, OpId, OpKind, Phase, RESYNCS_USUAL,
+    RequestId, Verification, VolumeDisk, Wait,
 };
-use versions::Versions;
-use write_order::WriteOrder;
+use parts::versions::Versions;
+use parts::write_order::WriteOrder;
+use resync::catch_up::Chores;
+use resync::{Passes, Unsettled};
+use snapshots::base_holes::BaseHoles;
+use snapshots::cut::Cuts;
+use snapshots::room::Crowding;
+use snapshots::young_zeros::YoungZeros;
 
-use crate::config::{Base, Outcome, Proposal, VolumeConfig};
+use crate::config::{Base, Outcome, VolumeConfig};
 use crate::ids::{ChunkKey, DiskUuid, Version};
 use crate::placement::Placement;
 use crate::replica::{ChunkRef, Header, Reply, View};
@@ -159,79 +88,49 @@ use crate::replica::{ChunkRef, Header, Reply, View};
 pub struct Mirror {
     config: VolumeConfig,
     limits: Limits,
-    /// The kind of the checksums of new writes.
-    crc: crate::checksum::Crc,
     phase: Phase,
     now: u64,
-    started: u64,
+    attachment: Attachment,
     disks: Disks,
     chunks: Chunks,
     agenda: Agenda,
     /// Sums over all chunks.
     tally: Tally<u64>,
     ops: Ops,
-    pieces: Slab<Piece>,
+    pieces: Slab<PieceId, Piece>,
     requests: Requests,
     conflicts: Conflicts,
     writes: WriteOrder,
     versions: Versions,
     timeouts: Timeouts,
-    /// The lease is known to be valid, so reads need no confirmation.
-    leased: bool,
-    confirms: u32,
-    /// The operation, extent and disk of the last read that was sent.
-    last_read: (u32, u16, u16),
-    /// The disk of a bad direct read, until the next read is sent.
-    suspect_disk: Option<u16>,
+    reads: Reads,
     flushes: Flushes,
     edges: EdgeMemory,
+    stamping: Stamping,
     // Resync.
-    tasks: Vec<Task>,
+    resyncs: Table<ResyncId, Resync>,
     sync_queue: SyncQueue,
     /// Regions that cannot be copied, because no in-sync replica can read a block at the moment.
-    unreadable: BTreeMap<(u32, u8), Unreadable>,
-    /// The interrupted writes of unsettled regions.
-    interrupted: Vec<torn::Interrupted>,
+    unreadable: BTreeMap<(ChunkNo, u8), Unreadable>,
+    unsettled: Unsettled,
     compares: Compares,
-    scrub: Scrub,
-    deadlines: [Deadline; Chore::ALL.len()],
-    /// Due regions begin while there are fewer background tasks than this.
-    due_tasks: u16,
-    granted_at: u64,
-    /// The chore that had the last turn at them.
-    due_turn: usize,
-    hashing: Option<hash::Hashing>,
-    verifying: verify::Verifying,
+    passes: Passes,
+    chores: Chores,
     // Snapshots.
-    cuts: cut::Cuts,
+    cuts: Cuts,
     /// The epoch of new writes, and the records that reads see. Both follow from the history and the cuts.
     epoch: Version,
     view: View,
     /// The bases of a clone, nearest first; empty until the driver supplies them.
     bases: Vec<Base>,
-    base_holes: base_holes::BaseHoles,
+    base_holes: BaseHoles,
     sweeps: SweepQueue,
-    young_zeros: young_zeros::YoungZeros,
-    /// Regions in which writes wait for room, and until when that counts as a lack of space.
-    crowded: Vec<(u32, u8)>,
-    crowded_until: u64,
-    /// Until when writes count as waiting for the coding.
-    throttled_until: u64,
-    /// Until then sweeps come before rebuilds.
-    sweeps_first_until: u64,
+    young_zeros: YoungZeros,
+    crowding: Crowding,
     coding: coding::Coding,
     // Control.
-    proposed: Option<Proposal>,
-    proposed_at: u64,
-    /// The configuration of the stamp that a disk needs for further requests, and whether any disk may lack it.
-    stamp_needed: u32,
-    may_await_stamp: bool,
+    proposed: Proposed,
     retry_at: u64,
-    power_lost: bool,
-    /// The value of `power_lost` that [`Effect::Attached`] reported; `None` before the volume is served.
-    reported_loss: Option<bool>,
-    /// Number of regions that need a resync before their next use. The stable version advances only while this is zero.
-    unsettled: u64,
     counts: Counts,
 }
 
@@ -245,7 +144,6 @@ impl Mirror {
             ..limits
         };
         let mut mirror = Mirror {
-            crc: crate::checksum::Crc::C,
             config: VolumeConfig {
                 chunks: Placement::default(),
                 code: crate::config::Code::default(),
@@ -254,7 +152,7 @@ impl Mirror {
             limits,
             phase: Phase::New,
             now: 0,
-            started: 0,
+            attachment: Attachment::default(),
             disks: Disks::default(),
             chunks: Chunks::default(),
             agenda: Agenda::default(),
@@ -266,47 +164,28 @@ impl Mirror {
             writes: WriteOrder::default(),
             versions: Versions::new(config.generation),
             timeouts: Timeouts::default(),
-            leased: true,
-            confirms: 0,
-            last_read: (u32::MAX, 0, 0),
-            suspect_disk: None,
+            reads: Reads::default(),
             flushes: Flushes::default(),
             edges: EdgeMemory::default(),
-            tasks: Vec::new(),
+            stamping: Stamping::default(),
+            resyncs: Table::default(),
             sync_queue: SyncQueue::new(limits.sync),
             unreadable: BTreeMap::new(),
-            interrupted: Vec::new(),
+            unsettled: Unsettled::default(),
             compares: Compares::new(limits.compare_ms != 0),
-            scrub: Scrub::default(),
-            deadlines: Chore::ALL.map(|chore| match chore {
-                Chore::Scrub => Deadline::new(chore, limits.scrub_ms).staggered(config.id.0),
-                _ => Deadline::new(chore, limits.deadline_ms),
-            }),
-            due_tasks: 0,
-            granted_at: 0,
-            due_turn: 0,
-            hashing: None,
-            verifying: verify::Verifying::default(),
-            cuts: cut::Cuts::default(),
+            passes: Passes::default(),
+            chores: Chores::new(config.id, &limits),
+            cuts: Cuts::default(),
             epoch: Version::ZERO,
             view: View::All,
             bases: Vec::new(),
-            base_holes: base_holes::BaseHoles::default(),
+            base_holes: BaseHoles::default(),
             sweeps: SweepQueue::default(),
-            young_zeros: young_zeros::YoungZeros::default(),
-            crowded: Vec::new(),
-            crowded_until: 0,
-            throttled_until: 0,
-            sweeps_first_until: 0,
+            young_zeros: YoungZeros::default(),
+            crowding: Crowding::default(),
             coding: coding::Coding::default(),
-            proposed: None,
-            proposed_at: 0,
-            stamp_needed: 0,
-            may_await_stamp: false,
+            proposed: Proposed::default(),
             retry_at: 0,
-            power_lost: false,
-            reported_loss: None,
-            unsettled: 0,
             counts: Counts::default(),
         };
         mirror.take_config(config, &mut Vec::new());
@@ -350,9 +229,9 @@ impl Mirror {
     pub fn attach(&mut self, out: &mut Vec<Effect>) {
         assert_eq!(self.phase, Phase::New, "a mirror is attached once");
         self.phase = Phase::Attaching;
-        self.started = self.now;
-        for d in 0..self.disks.len() {
-            self.seal(d, out);
+        self.attachment.started = self.now;
+        for disk_no in 0..self.disks.len() {
+            self.seal(disk_no, out);
         }
         self.agenda.changed = true;
         self.pump(out);
@@ -477,8 +356,8 @@ impl Mirror {
 
     #[inline(always)]
     fn run_pieces(&mut self, out: &mut Vec<Effect>) {
-        while let Some(p) = self.conflicts.next_runnable() {
-            self.run(p, out);
+        while let Some(piece_id) = self.conflicts.next_runnable() {
+            self.run(piece_id, out);
         }
     }
 
@@ -505,7 +384,7 @@ impl Mirror {
                 continue;
             }
             if self.sync_idle_work() {
-                self.start_tasks(out);
+                self.start_resyncs(out);
             }
             self.attend(out);
             self.propose(out);
@@ -527,19 +406,22 @@ impl Mirror {
     /// Completes the detach once all requests are answered, except those to lost disks: see [`Mirror::is_quiet`].
     #[cold]
     fn drain(&mut self, out: &mut Vec<Effect>) {
-        if self.ops.iter().any(Op::waits) || self.tasks.iter().any(Task::works) || self.proposed.is_some() {
+        if self.ops.iter().any(Op::waits)
+            || self.resyncs.iter().any(Resync::works)
+            || self.proposed.pending.is_some()
+        {
             return;
         }
         let waiting = self
             .disks
             .iter()
-            .any(|d| d.counted > 0 && d.last_write > d.flushed_to);
+            .any(|disk| disk.counted > 0 && disk.last_write > disk.flushed_to);
         if waiting {
             // Only reachable disks can be flushed. The next owner proposes to mark the replicas on the others stale.
             let mut sent = false;
-            for d in 0..self.disks.len() {
-                if self.disks[d].sealed {
-                    sent |= self.flush_disk(d, out);
+            for disk_no in 0..self.disks.len() {
+                if self.disks[disk_no].sealed {
+                    sent |= self.flush_disk(disk_no, out);
                 }
             }
             if sent {
@@ -547,8 +429,7 @@ impl Mirror {
             }
         }
         let is_awaited = |pending: &Pending| {
-            self.disks[usize::from(pending.disk)].sealed
-                && !matches!(pending.purpose, requests::Purpose::Probe { .. })
+            self.disks[usize::from(pending.disk)].sealed && !matches!(pending.purpose, Purpose::Probe { .. })
         };
         let awaited = self.requests.iter().any(is_awaited);
         if !awaited && !self.tell_stable(out) {
@@ -588,15 +469,15 @@ impl Mirror {
         version
     }
 
-    /// The reference by which requests address the replica in a slot.
-    pub(super) fn chunk_ref(&self, c: u32, slot: u8) -> ChunkRef {
+    /// The reference by which requests address a replica of a chunk.
+    pub(super) fn chunk_ref(&self, chunk_no: ChunkNo, replica: u8) -> ChunkRef {
         ChunkRef {
             key: ChunkKey {
                 volume: self.config.id,
                 layer: self.config.head,
-                chunk: c,
+                chunk: chunk_no.0,
             },
-            incarnation: self.chunks[c as usize].slots[usize::from(slot)].incarnation,
+            incarnation: self.chunks[chunk_no].replicas[usize::from(replica)].incarnation,
         }
     }
 }

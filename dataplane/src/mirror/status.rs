@@ -1,23 +1,26 @@
 //! The status of a mirror. Its figures are counted when they change (`tally`).
 
+use super::parts::index::ChunkNo;
 use super::{Mirror, MirrorStatus};
 use crate::ids::{EXTENT, REGION};
 
 impl Mirror {
     /// Brings the counts up to date with the chunk.
-    pub(super) fn recount(&mut self, c: u32) {
-        let chunk = &mut self.chunks[c as usize];
+    pub(super) fn recount(&mut self, chunk_no: ChunkNo) {
+        let chunk = &mut self.chunks[chunk_no];
         let new = chunk.tally();
         let old = std::mem::replace(&mut chunk.counted, new);
         self.tally.exchange(old, new);
     }
 
-    /// Whether work that needs an allowance is in progress, was since [`Mirror::take_spent`], or waits for a free task.
+    /// Whether work that needs an allowance is in progress, was since [`Mirror::take_spent`], or waits for a free resync.
     pub fn is_copying(&self) -> bool {
         let queue = &self.sync_queue;
-        // In a large volume, each tick gives all tasks to comparisons just before the allowance comes.
-        let busy = self.tasks.iter().filter(|task| task.works()).count();
-        queue.paced > 0 || queue.spent > 0 || busy >= usize::from(self.limits.sync.max(queue.allowance.tasks))
+        // In a large volume, each tick gives all resyncs to comparisons just before the allowance comes.
+        let busy = self.resyncs.iter().filter(|resync| resync.works()).count();
+        queue.paced > 0
+            || queue.spent > 0
+            || busy >= usize::from(self.limits.sync.max(queue.allowance.resyncs))
     }
 
     /// An estimate of the work that rebuilds have left, in records. A region without any counts as one.
@@ -40,12 +43,12 @@ impl Mirror {
             degraded: tally.degraded > 0 || coding.away + coding.unbuilt + coding.rows_to_build > 0,
             exposed: tally.exposed as u32 + coding.exposed,
             coding,
-            chores: self.deadlines.map(|deadline| deadline.status()),
-            hashes: self.hashing.as_ref().map(|hashing| super::HashPass {
+            chores: self.chores.deadlines.map(|deadline| deadline.status()),
+            hashes: self.passes.hashing.as_ref().map(|hashing| super::HashPass {
                 regions_left: hashing.pass.regions_left + self.unproved_groups(),
                 ..hashing.pass
             }),
-            regions_unsettled: self.unsettled,
+            regions_unsettled: self.unsettled.regions,
             regions_to_rebuild: tally.unequal + u64::from(coding.rows_to_build),
             bytes_to_rebuild: tally.extents * EXTENT as u64 + u64::from(coding.rows_to_build) * REGION as u64,
             regions_unreadable: (self.unreadable.len() + self.coding.troubled_rows()) as u64,

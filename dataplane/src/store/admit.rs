@@ -75,24 +75,28 @@ impl Store {
                 return true;
             }
         };
-        let Some(i) = self.ops.take(tag.0, header, request) else {
+        let Some(id) = self.ops.take(tag.0, header, request) else {
             return false;
         };
-        self.ops[i].may_carry =
+        self.ops[id].may_carry =
             matches!(request, Request::Write { span, crc: Crc::U, .. } if span.count <= carry::BLOCKS_MAX);
         if mask == 0 {
-            self.ops[i].place = place;
-            self.advance(i, out);
-        } else if self.ops.order(i, place, extent, mask, exclusive) {
-            self.advance(i, out);
+            self.ops[id].place = place;
+            self.advance(id, out);
+        } else if self.ops.order(id, place, extent, mask, exclusive) {
+            self.advance(id, out);
         } else {
-            self.ops[i].step = Step::Ordered;
+            self.ops[id].step = Step::Ordered;
         }
         true
     }
 
     /// Validates a request, and returns what it works on.
     #[inline(always)]
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it is one table with the rules for each kind of request, on the path of all"
+    )]
     fn judge(&mut self, header: &Header, request: &Request) -> Result<Claim, Status> {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);

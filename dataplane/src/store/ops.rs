@@ -8,6 +8,7 @@
 //! here or in the journal, the cache, the flusher or the thin file.
 
 use super::codec::Record;
+use super::op_id::OpId;
 use crate::ids::{BlockMask, Version};
 use crate::planted::{self, Bug};
 use crate::replica::{Crcs, ExtentDigest, Header, Request, Status};
@@ -18,7 +19,7 @@ pub(super) const OPS_MAX: usize = 2048;
 pub(super) const FREES_MAX: usize = 32;
 /// Most frees at a time if they zero nothing. They leave half as many operations to requests.
 pub(super) const QUICK_FREES_MAX: usize = 1024;
-/// No operation.
+/// No place, slot or page.
 pub(super) const NIL: u32 = u32::MAX;
 
 const BUCKETS: usize = 4096;
@@ -120,8 +121,12 @@ pub(super) struct Op {
     pub(super) holes: BlockMask,
     pub(super) bad: BlockMask,
     pub(super) lost: BlockMask,
-    /// A read: the blocks that no record has known so far. A change: the first writes that it has flushed.
-    pub(super) rest: BlockMask,
+    /// A read has found no record that knows these blocks so far.
+    pub(super) absent: BlockMask,
+    /// A change has waited for a flush of these first writes.
+    pub(super) flushed_first: BlockMask,
+    /// A digest has loaded the record beneath that of its present extent.
+    pub(super) has_looked_beneath: bool,
     /// A write: the blocks that it has marked as first writes.
     pub(super) marks: BlockMask,
     /// A digest: the next epoch, as far as it is known.
@@ -133,9 +138,9 @@ pub(super) struct Op {
     pub(super) digest: Option<Box<[ExtentDigest; 16]>>,
     pub(super) summing: Option<Box<super::summary::Summing>>,
     pub(super) failed: Option<Status>,
-    before: u32,
-    after: u32,
-    link: u32,
+    before: OpId,
+    after: OpId,
+    link: OpId,
     used: bool,
 }
 
@@ -168,20 +173,23 @@ impl Op {
 /// A first-in first-out list of operations.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct List {
-    head: u32,
-    tail: u32,
+    head: OpId,
+    tail: OpId,
 }
 
 impl List {
-    pub(super) const EMPTY: List = List { head: NIL, tail: NIL };
+    pub(super) const EMPTY: List = List {
+        head: OpId::NONE,
+        tail: OpId::NONE,
+    };
 
     /// The operation that has waited longest.
-    pub(super) fn first(&self) -> Option<u32> {
-        (self.head != NIL).then_some(self.head)
+    pub(super) fn first(&self) -> Option<OpId> {
+        (self.head != OpId::NONE).then_some(self.head)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.head == NIL
+        self.head == OpId::NONE
     }
 }
 
@@ -189,7 +197,7 @@ impl List {
 #[derive(Debug)]
 pub(super) struct Ops {
     all: Vec<Op>,
-    free: Vec<u32>,
+    free: Vec<OpId>,
     buckets: Vec<List>,
     frees: usize,
     /// Operations that are ready to resume.
@@ -204,18 +212,18 @@ pub(super) struct Ops {
     pub(super) is_held_up: bool,
 }
 
-impl std::ops::Index<u32> for Ops {
+impl std::ops::Index<OpId> for Ops {
     type Output = Op;
     #[inline]
-    fn index(&self, i: u32) -> &Op {
-        &self.all[i as usize]
+    fn index(&self, id: OpId) -> &Op {
+        &self.all[id.0 as usize]
     }
 }
 
-impl std::ops::IndexMut<u32> for Ops {
+impl std::ops::IndexMut<OpId> for Ops {
     #[inline]
-    fn index_mut(&mut self, i: u32) -> &mut Op {
-        &mut self.all[i as usize]
+    fn index_mut(&mut self, id: OpId) -> &mut Op {
+        &mut self.all[id.0 as usize]
     }
 }
 
@@ -260,7 +268,9 @@ impl Ops {
             holes: 0,
             bad: 0,
             lost: 0,
-            rest: 0,
+            absent: 0,
+            flushed_first: 0,
+            has_looked_beneath: false,
             marks: 0,
             next_epoch: Version::ZERO,
             expected: Crcs::default(),
@@ -270,14 +280,14 @@ impl Ops {
             digest: None,
             summing: None,
             failed: None,
-            before: NIL,
-            after: NIL,
-            link: NIL,
+            before: OpId::NONE,
+            after: OpId::NONE,
+            link: OpId::NONE,
             used: false,
         };
         Ops {
             all: (0..OPS_MAX).map(|_| empty()).collect(),
-            free: (0..OPS_MAX as u32).rev().collect(),
+            free: Ops::ids().rev().collect(),
             buckets: vec![List::EMPTY; BUCKETS],
             frees: 0,
             ready: List::EMPTY,
@@ -288,35 +298,40 @@ impl Ops {
         }
     }
 
+    /// All places, in use or not.
+    pub(super) fn ids() -> impl DoubleEndedIterator<Item = OpId> {
+        (0..OPS_MAX as u32).map(OpId)
+    }
+
     /// Allocates an operation for a request. Returns `None` if all are in use.
     #[inline]
-    pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<u32> {
+    pub(super) fn take(&mut self, tag: u64, header: &Header, request: &Request) -> Option<OpId> {
         if self.free.len() <= FREES_MAX.saturating_sub(self.frees) {
             return None;
         }
-        let i = self.free.pop()?;
-        self.fill(i, tag, header);
-        self[i].request = Some(*request);
-        Some(i)
+        let id = self.free.pop()?;
+        self.fill(id, tag, header);
+        self[id].request = Some(*request);
+        Some(id)
     }
 
     /// Takes an operation for the freeing of an extent.
-    pub(super) fn take_free(&mut self, is_quick: bool) -> Option<u32> {
+    pub(super) fn take_free(&mut self, is_quick: bool) -> Option<OpId> {
         let has_spare = self.frees < QUICK_FREES_MAX && self.free.len() > QUICK_FREES_MAX / 2;
         if self.frees >= FREES_MAX && !(is_quick && has_spare) {
             return None;
         }
-        let i = self.free.pop()?;
+        let id = self.free.pop()?;
         self.frees += 1;
-        let header = self[i].header;
-        self.fill(i, 0, &header);
-        self[i].request = None;
-        Some(i)
+        let header = self[id].header;
+        self.fill(id, 0, &header);
+        self[id].request = None;
+        Some(id)
     }
 
     #[inline]
-    fn fill(&mut self, i: u32, tag: u64, header: &Header) {
-        let op = &mut self[i];
+    fn fill(&mut self, id: OpId, tag: u64, header: &Header) {
+        let op = &mut self[id];
         op.tag = tag;
         op.header = *header;
         op.step = Step::Begin;
@@ -330,26 +345,27 @@ impl Ops {
         (op.slot, op.copy, op.may_carry, op.crc_u) = (NIL, NIL, false, 0);
         op.holes = 0;
         op.bad = 0;
-        (op.lost, op.rest, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
+        (op.lost, op.absent, op.marks, op.epoch) = (0, 0, 0, Version::ZERO);
+        (op.flushed_first, op.has_looked_beneath) = (0, false);
         op.found = Crcs::default();
         (op.cursor, op.early, op.reclaim) = (0, Early::No, Reclaim::No);
         op.in_doubt = false;
         op.failed = None;
-        op.link = NIL;
+        op.link = OpId::NONE;
         op.used = true;
     }
 
     /// Returns a finished operation to the slab.
     #[inline]
-    pub(super) fn give(&mut self, i: u32) {
-        let op = &mut self[i];
+    pub(super) fn give(&mut self, id: OpId) {
+        let op = &mut self[id];
         assert!(op.used && op.ios == 0 && !op.bucketed);
         op.used = false;
         (op.digest, op.summing) = (None, None);
         if op.request.is_none() {
             self.frees -= 1;
         }
-        self.free.push(i);
+        self.free.push(id);
     }
 
     /// Operations in flight.
@@ -362,16 +378,16 @@ impl Ops {
         self.frees
     }
 
-    /// Whether slab entry `i` is in use.
-    pub(super) fn is_used(&self, i: u32) -> bool {
-        self[i].used
+    /// Whether slab entry `id` is in use.
+    pub(super) fn is_used(&self, id: OpId) -> bool {
+        self[id].used
     }
 
     /// Puts an operation in its bucket. Returns whether it may start now.
     #[inline]
     pub(super) fn order(
         &mut self,
-        i: u32,
+        id: OpId,
         place: u32,
         extent: u16,
         mask: BlockMask,
@@ -379,25 +395,25 @@ impl Ops {
     ) -> bool {
         let b = bucket(place, extent);
         let tail = self.buckets[b].tail;
-        let op = &mut self[i];
+        let op = &mut self[id];
         (op.place, op.extent, op.mask, op.exclusive) = (place, extent, mask, exclusive);
-        (op.before, op.after, op.bucketed) = (tail, NIL, true);
-        if tail == NIL {
-            self.buckets[b] = List { head: i, tail: i };
+        (op.before, op.after, op.bucketed) = (tail, OpId::NONE, true);
+        if tail == OpId::NONE {
+            self.buckets[b] = List { head: id, tail: id };
             return true;
         }
-        self[tail].after = i;
-        self.buckets[b].tail = i;
-        !self.blocked(i)
+        self[tail].after = id;
+        self.buckets[b].tail = id;
+        !self.blocked(id)
     }
 
     /// Whether the operation conflicts with an earlier one in its bucket.
     #[inline]
-    pub(super) fn blocked(&mut self, i: u32) -> bool {
-        let op = &self.all[i as usize];
+    pub(super) fn blocked(&mut self, id: OpId) -> bool {
+        let op = &self.all[id.0 as usize];
         let mut at = op.before;
-        while at != NIL {
-            let other = &self.all[at as usize];
+        while at != OpId::NONE {
+            let other = &self.all[at.0 as usize];
             if other.place == op.place && other.extent == op.extent {
                 let overlaps = other.mask & op.mask != 0 && (other.exclusive || op.exclusive);
                 if other.step != Step::Carried {
@@ -417,16 +433,18 @@ impl Ops {
     /// Whether a carried change of the extent is not released.
     pub(super) fn is_carrying(&self, place: u32, extent: u16) -> bool {
         let mut at = self.buckets[bucket(place, extent)].head;
-        while at != NIL && (self[at].copy == NIL || (self[at].place, self[at].extent) != (place, extent)) {
+        while at != OpId::NONE
+            && (self[at].copy == NIL || (self[at].place, self[at].extent) != (place, extent))
+        {
             at = self[at].after;
         }
-        at != NIL
+        at != OpId::NONE
     }
 
-    /// The last carried write of an operation's extent that came before it; [`NIL`] if there is none.
-    pub(super) fn carrier_before(&self, i: u32) -> u32 {
-        let (op, mut at) = (&self[i], self[i].before);
-        while at != NIL
+    /// The last carried write of an operation's extent that came before it; [`OpId::NONE`] if there is none.
+    pub(super) fn carrier_before(&self, id: OpId) -> OpId {
+        let (op, mut at) = (&self[id], self[id].before);
+        while at != OpId::NONE
             && (self[at].copy == NIL || (self[at].place, self[at].extent) != (op.place, op.extent))
         {
             at = self[at].before;
@@ -438,7 +456,7 @@ impl Ops {
     #[inline]
     pub(super) fn blocks_of(&self, place: u32, extent: u16, counts: impl Fn(&Op) -> bool) -> BlockMask {
         let (mut at, mut blocks) = (self.buckets[bucket(place, extent)].head, 0);
-        while at != NIL {
+        while at != OpId::NONE {
             let op = &self[at];
             if (op.place, op.extent) == (place, extent) && counts(op) {
                 blocks |= op.mask;
@@ -455,44 +473,44 @@ impl Ops {
     }
 
     /// The blocks of an operation's extent that are being written.
-    pub(super) fn being_written(&self, i: u32) -> BlockMask {
-        self.blocks_of(self[i].place, self[i].extent, |op| op.exclusive && op.ios > 0)
+    pub(super) fn being_written(&self, id: OpId) -> BlockMask {
+        self.blocks_of(self[id].place, self[id].extent, |op| op.exclusive && op.ios > 0)
     }
 
     /// The blocks that carried writes of an operation's extent are writing to a slot.
-    pub(super) fn being_written_to(&self, i: u32, slot: u32) -> BlockMask {
-        self.blocks_of(self[i].place, self[i].extent, |op| {
+    pub(super) fn being_written_to(&self, id: OpId, slot: u32) -> BlockMask {
+        self.blocks_of(self[id].place, self[id].extent, |op| {
             op.copy != NIL && op.slot == slot && op.ios > 0
         })
     }
 
     /// Removes an operation from its bucket, and wakes the operations that this unblocks.
     #[inline]
-    pub(super) fn leave(&mut self, i: u32) {
-        let op = &mut self[i];
+    pub(super) fn leave(&mut self, id: OpId) {
+        let op = &mut self[id];
         if !op.bucketed {
             return;
         }
         op.bucketed = false;
         let (before, after, b) = (op.before, op.after, bucket(op.place, op.extent));
-        if before == NIL {
+        if before == OpId::NONE {
             self.buckets[b].head = after;
         } else {
             self[before].after = after;
         }
-        if after == NIL {
+        if after == OpId::NONE {
             self.buckets[b].tail = before;
         } else {
             self[after].before = before;
         }
-        self.wake_after(i);
+        self.wake_after(id);
     }
 
     /// Wakes the later operations of an operation's bucket that are not blocked any more.
     #[inline]
-    pub(super) fn wake_after(&mut self, i: u32) {
-        let mut at = self[i].after;
-        while at != NIL {
+    pub(super) fn wake_after(&mut self, id: OpId) {
+        let mut at = self[id].after;
+        while at != OpId::NONE {
             if self[at].step == Step::Ordered && !self.blocked(at) {
                 self[at].step = Step::Begin;
                 self.wake(at);
@@ -503,38 +521,38 @@ impl Ops {
 
     /// Appends an operation to a list. It must not be in another list.
     #[inline]
-    pub(super) fn push(&mut self, list: &mut List, i: u32) {
-        self[i].link = NIL;
-        if list.head == NIL {
-            list.head = i;
+    pub(super) fn push(&mut self, list: &mut List, id: OpId) {
+        self[id].link = OpId::NONE;
+        if list.head == OpId::NONE {
+            list.head = id;
         } else {
             let tail = list.tail;
-            self[tail].link = i;
+            self[tail].link = id;
         }
-        list.tail = i;
+        list.tail = id;
     }
 
     /// Removes the first operation from a list.
     #[inline]
-    pub(super) fn pop(&mut self, list: &mut List) -> Option<u32> {
-        let i = list.head;
-        if i == NIL {
+    pub(super) fn pop(&mut self, list: &mut List) -> Option<OpId> {
+        let id = list.head;
+        if id == OpId::NONE {
             return None;
         }
-        list.head = self[i].link;
-        if list.head == NIL {
-            list.tail = NIL;
+        list.head = self[id].link;
+        if list.head == OpId::NONE {
+            list.tail = OpId::NONE;
         }
-        Some(i)
+        Some(id)
     }
 
     /// Appends one list to another.
     #[inline]
     pub(super) fn append(&mut self, to: &mut List, from: &mut List) {
-        if from.head == NIL {
+        if from.head == OpId::NONE {
             return;
         }
-        if to.head == NIL {
+        if to.head == OpId::NONE {
             *to = *from;
         } else {
             let tail = to.tail;
@@ -546,9 +564,9 @@ impl Ops {
 
     /// Marks an operation as ready. It must not be in another list.
     #[inline]
-    pub(super) fn wake(&mut self, i: u32) {
+    pub(super) fn wake(&mut self, id: OpId) {
         let mut ready = self.ready;
-        self.push(&mut ready, i);
+        self.push(&mut ready, id);
         self.ready = ready;
     }
 
@@ -567,7 +585,7 @@ impl Ops {
 
     /// Takes the next ready operation.
     #[inline]
-    pub(super) fn next_ready(&mut self) -> Option<u32> {
+    pub(super) fn next_ready(&mut self) -> Option<OpId> {
         let mut ready = self.ready;
         let next = self.pop(&mut ready);
         self.ready = ready;
@@ -575,9 +593,9 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::journal_moved`].
-    pub(super) fn await_journal(&mut self, i: u32) {
+    pub(super) fn await_journal(&mut self, id: OpId) {
         let mut list = self.awaiting_journal;
-        self.push(&mut list, i);
+        self.push(&mut list, id);
         self.awaiting_journal = list;
     }
 
@@ -589,9 +607,9 @@ impl Ops {
     }
 
     /// Parks an operation until [`Ops::frame_freed`].
-    pub(super) fn await_frame(&mut self, i: u32) {
+    pub(super) fn await_frame(&mut self, id: OpId) {
         let mut list = self.awaiting_frame;
-        self.push(&mut list, i);
+        self.push(&mut list, id);
         self.awaiting_frame = list;
     }
 
@@ -619,8 +637,8 @@ impl Ops {
     }
 
     /// Makes a journaled seal wait for all current operations of its volume that have an older generation.
-    pub(super) fn begin_seal(&mut self, i: u32) {
-        let header = self[i].header;
+    pub(super) fn begin_seal(&mut self, id: OpId) {
+        let header = self[id].header;
         let is_older = |op: &&Op| {
             op.used
                 && op.is_owners()
@@ -628,13 +646,13 @@ impl Ops {
                 && op.header.generation < header.generation
         };
         let older = self.all.iter().filter(is_older).count() as u32;
-        (self[i].older, self[i].sealing) = (older, true);
+        (self[id].older, self[id].sealing) = (older, true);
         self.seals += 1;
     }
 
     /// Notifies the seals that wait for an operation which is about to end.
     #[inline]
-    pub(super) fn tell_seals(&mut self, ended: u32) {
+    pub(super) fn tell_seals(&mut self, ended: OpId) {
         if self.seals > 0 {
             self.count_down_seals(ended);
             self.seals -= usize::from(self[ended].sealing);
@@ -642,13 +660,13 @@ impl Ops {
     }
 
     #[cold]
-    fn count_down_seals(&mut self, ended: u32) {
+    fn count_down_seals(&mut self, ended: OpId) {
         let header = self[ended].header;
         if !self[ended].is_owners() {
             return;
         }
-        for i in 0..OPS_MAX as u32 {
-            let op = &mut self[i];
+        for id in Ops::ids() {
+            let op = &mut self[id];
             let waits = op.used
                 && op.older > 0
                 && op.header.volume == header.volume
@@ -657,7 +675,7 @@ impl Ops {
                 op.older -= 1;
                 // A seal that is not durable yet is answered after its flush instead.
                 if op.older == 0 && op.step == Step::Under {
-                    self.wake(i);
+                    self.wake(id);
                 }
             }
         }

@@ -5,6 +5,7 @@
 //! superblock still has the old format, no new record was written, and all begins again.
 
 use super::codec::{FORMAT_STAMPS, Superblock};
+use super::op_id::OpId;
 use super::{Effect, Failure, Kind, Store, token};
 use crate::disk::Io;
 use crate::ids::BLOCK;
@@ -42,7 +43,7 @@ impl Raise {
 }
 
 impl Store {
-    /// Whether the disk has had a stamp, so that no node runs release 0.3 or older. Until then it works as in those releases.
+    /// Whether the disk has had a stamp. Until then the store does nothing that the format of the disk may not allow.
     #[inline]
     pub(super) fn is_upgraded(&self) -> bool {
         self.layout.superblock.format >= FORMAT_STAMPS
@@ -50,17 +51,17 @@ impl Store {
 
     /// Whether the disk has this format or a later one. If not, parks the operation until it has.
     #[inline]
-    pub(super) fn has_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) -> bool {
+    pub(super) fn has_format(&mut self, id: OpId, format: u32, out: &mut Vec<Effect>) -> bool {
         let has = self.layout.superblock.format >= format;
         if !has {
-            self.await_format(i, format, out);
+            self.await_format(id, format, out);
         }
         has
     }
 
     #[cold]
-    fn await_format(&mut self, i: u32, format: u32, out: &mut Vec<Effect>) {
-        self.ops.await_journal(i);
+    fn await_format(&mut self, id: OpId, format: u32, out: &mut Vec<Effect>) {
+        self.ops.await_journal(id);
         if !self.raise.is_writing() {
             self.raise.format = format;
             let old = self.layout.superblock;

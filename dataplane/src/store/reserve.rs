@@ -4,6 +4,7 @@
 //! Writes that need a slot only because a snapshot keeps the old one stop earlier, so that other volumes can still grow.
 
 use super::Store;
+use super::op_id::OpId;
 use super::ops::Reclaim;
 use super::tables::ABSENT;
 use crate::ids::{BLOCKS_PER_EXTENT, Version};
@@ -34,17 +35,17 @@ impl Reserve {
 
 impl Store {
     /// Whether the disk has no slot for an operation.
-    pub(super) fn is_full_for(&self, i: u32) -> bool {
+    pub(super) fn is_full_for(&self, id: OpId) -> bool {
         #[cfg(test)]
         if !self.windows.has_reserve {
             return self.windows.free() == 0;
         }
         let reserve = Reserve::of(self.slots());
-        let entry = &self.tables.chunks[self.ops[i].place as usize].entry;
+        let entry = &self.tables.chunks[self.ops[id].place as usize].entry;
         // The zeros of a clone look like those of a trim, but are never freed.
         let is_coded = || entry.guard != 0 || self.records.contains_key(&entry.chunk.key.volume);
-        let kept = match &self.ops[i].request {
-            _ if self.ops[i].reclaim == Reclaim::Done => 0,
+        let kept = match &self.ops[id].request {
+            _ if self.ops[id].reclaim == Reclaim::Done => 0,
             Some(Request::Install { image, .. }) if image.valid == 0 && image.lost != 0 => 0,
             // After a crash, only one replica may have the zeros of a trim.
             Some(Request::Install {
@@ -53,7 +54,7 @@ impl Store {
                 image,
                 ..
             }) if image.zero == u16::MAX && is_coded() => reserve.by_trims,
-            _ if self.may_replace_lost_record(i) => reserve.by_data / 2,
+            _ if self.may_replace_lost_record(id) => reserve.by_data / 2,
             Some(Request::Zero {
                 span,
                 epoch: Version(1),
@@ -62,7 +63,7 @@ impl Store {
             }) if usize::from(span.count) == BLOCKS_PER_EXTENT && is_coded() => reserve.by_trims,
             _ if self.spares_room
                 && self.windows.free() <= self.slots() / SPARED_SHARE
-                && self.overwrites_snapshot(i) =>
+                && self.overwrites_snapshot(id) =>
             {
                 return true;
             }
@@ -77,8 +78,8 @@ impl Store {
     }
 
     /// Whether an operation is a guest's change of an extent that has a record from before a snapshot.
-    fn overwrites_snapshot(&self, i: u32) -> bool {
-        let op = &self.ops[i];
+    fn overwrites_snapshot(&self, id: OpId) -> bool {
+        let op = &self.ops[id];
         let chunk = &self.tables.chunks[op.place as usize];
         matches!(op.request, Some(Request::Write { .. } | Request::Zero { .. }))
             && op.epoch > Version(1)
@@ -86,8 +87,8 @@ impl Store {
     }
 
     /// Whether an operation is an install in a suspect region. On the last replica, that region serves no request until it is done.
-    pub(super) fn may_replace_lost_record(&self, i: u32) -> bool {
-        let op = &self.ops[i];
+    pub(super) fn may_replace_lost_record(&self, id: OpId) -> bool {
+        let op = &self.ops[id];
         matches!(op.request, Some(Request::Install { extent, .. }) if self.is_suspect(op.place, extent))
     }
 }

@@ -1,20 +1,21 @@
 //! The state of a job: the visit of a region, or the mend of a row.
 //!
-//! A job gets the digests of its row from the homes of the group. Then it works on a few stripes at a time, so that it needs
+//! A job gets the digests of its row from the locations of the group. Then it works on a few stripes at a time, so that it needs
 //! little memory and the reactor never computes for long. It sends a round of requests, and goes on when all are answered.
 
 use super::group::Cause;
 use super::sheet::Sheet;
 use crate::code::{ColumnMask, Group};
 use crate::ids::{BlockMask, EXTENTS_PER_REGION, Version};
-use crate::mirror::task::Errand;
+use crate::mirror::parts::index::ChunkNo;
+use crate::mirror::parts::resync::Errand;
 use crate::replica::ChunkRef;
 use crate::stripe::{self, Plan, Record};
 
 /// Most stripes of a round.
 pub(super) const ROUND_MAX: usize = 4;
 
-/// A home that takes part in a job.
+/// A location that takes part in a job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
     pub(super) column: usize,
@@ -69,9 +70,9 @@ pub(super) enum Stage {
 /// The part of a job that works on the mirror. It has the lock of its region.
 #[derive(Debug)]
 pub(super) struct Visit {
-    pub(super) place: (u32, u8),
+    pub(super) place: (ChunkNo, u8),
     pub(super) errand: Errand,
-    /// The slots of the replicas.
+    /// The replicas, as a mask.
     pub(super) replicas: u8,
     /// The records of each extent, newest first.
     pub(super) records: [Vec<Record>; EXTENTS_PER_REGION],

@@ -33,8 +33,9 @@ mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::deadline::Remaining;
-use super::types::CodingStatus;
+use super::parts::deadline::Remaining;
+use super::parts::index::{ChunkNo, JobId, Table};
+use super::parts::types::CodingStatus;
 use super::{Allowance, Backlog, Chore, Effect, Mirror, Phase};
 use crate::config::Code;
 use crate::ids::REGIONS_PER_CHUNK;
@@ -49,12 +50,12 @@ pub(super) struct Coding {
     pub(super) is_on: bool,
     heat: heat::Heat,
     groups: group::Groups,
-    jobs: Vec<job::Job>,
+    jobs: Table<JobId, job::Job>,
     decoders: decoders::Decoders,
     current: current::CurrentExtents,
     /// The chunks whose stripes are being lifted, each with the regions that are left, and those that were not begun. Only
     /// the last band has any.
-    leaving: BTreeMap<u32, (u64, u64)>,
+    leaving: BTreeMap<ChunkNo, (u64, u64)>,
     /// The bands from this one on were not looked at for a change of scheme.
     next_band: u32,
     /// Bands that were lifted, and cannot be coded again yet.
@@ -91,8 +92,8 @@ impl Coding {
     }
 
     /// Fails the visits of these chunks.
-    pub(super) fn fail_visits(&mut self, on: impl Fn(u32) -> bool) {
-        for job in &mut self.jobs {
+    pub(super) fn fail_visits(&mut self, on: impl Fn(ChunkNo) -> bool) {
+        for job in self.jobs.iter_mut() {
             job.failed |= job.visit.as_ref().is_some_and(|visit| on(visit.place.0));
         }
     }
@@ -106,8 +107,12 @@ impl Mirror {
         }
         self.coding.heat.grow(self.chunks.len() as u32);
         if !std::mem::replace(&mut self.coding.is_on, true) {
-            for p in (0..self.pieces.len()).filter(|&p| self.pieces.is_used(p)) {
-                self.coding.heat.write(self.pieces[p].place(), false);
+            for piece_id in self
+                .pieces
+                .ids()
+                .filter(|&piece_id| self.pieces.is_used(piece_id))
+            {
+                self.coding.heat.write(self.pieces[piece_id].place(), false);
             }
         }
         self.coding.heat.rescan();
@@ -130,11 +135,11 @@ impl Mirror {
     }
 
     /// Has the stripes beneath a region verified, and rewritten if anything cold lies above them.
-    pub(super) fn scrub_stripes(&mut self, (c, region): (u32, u8)) {
-        if let Some(group) = self.config.code.columns.group(c) {
-            self.coding.heat.revisit((c, region), self.now);
+    pub(super) fn scrub_stripes(&mut self, (chunk_no, region): (ChunkNo, u8)) {
+        if let Some(group) = self.config.code.columns.group(chunk_no.0) {
+            self.coding.heat.revisit((chunk_no, region), self.now);
             if u32::from(region).is_multiple_of(group.scheme.data()) {
-                self.repair_row(group, group.scheme.row(c, region));
+                self.repair_row(group, group.scheme.row(chunk_no.0, region));
             }
         }
     }
@@ -160,12 +165,12 @@ impl Mirror {
         } = &self.coding;
         let rows = |rows: u64, is_blocked| Remaining {
             regions: rows,
-            tasks: rows,
+            resyncs: rows,
             is_blocked,
         };
         let is_away = || {
-            let mut homes = self.config.code.columns.all_homes();
-            homes.any(|(home, _)| !self.disks[usize::from(self.disks.known(home.disk))].sealed)
+            let mut locations = self.config.code.columns.all_locations();
+            locations.any(|(location, _)| !self.disks[usize::from(self.disks.known(location.disk))].sealed)
         };
         match chore {
             _ if !is_on => Remaining::default(),
@@ -177,7 +182,7 @@ impl Mirror {
             Chore::Code => Remaining {
                 regions: heat.queued() + self.visits() as u64,
                 // One visit sinks a region, and an errand sheds it.
-                tasks: 2 * heat.queued() - heat.errands(),
+                resyncs: 2 * heat.queued() - heat.errands(),
                 is_blocked: heat.queued() > 0 && is_away(),
             },
             Chore::Merge | Chore::Scrub => Remaining::default(),
@@ -195,14 +200,14 @@ impl Mirror {
             if !self.may_catch_up(chore) {
                 return;
             }
-            let (tasks, bytes) = (self.sync_queue.paced + 1, u64::MAX);
-            let usual = std::mem::replace(&mut self.sync_queue.allowance, Allowance { tasks, bytes });
+            let (resyncs, bytes) = (self.sync_queue.paced + 1, u64::MAX);
+            let usual = std::mem::replace(&mut self.sync_queue.allowance, Allowance { resyncs, bytes });
             self.start_mends(out);
             self.sync_queue.allowance = usual;
-            if self.sync_queue.paced < tasks {
+            if self.sync_queue.paced < resyncs {
                 return;
             }
-            self.deadlines[chore as usize].begin();
+            self.chores.deadlines[chore as usize].begin();
         }
     }
 
@@ -218,7 +223,7 @@ impl Mirror {
     /// The visits in progress.
     fn visits(&self) -> usize {
         self.coding.jobs.iter().filter(|job| job.visit.is_some()).count()
-            + self.tasks.iter().filter(|task| task.codes()).count()
+            + self.resyncs.iter().filter(|resync| resync.codes()).count()
     }
 
     /// When the coded layer needs the next tick.
@@ -254,10 +259,10 @@ impl Mirror {
             status.rows_to_build,
             status.away,
         ] = groups.tally;
-        for (home, count) in self.config.code.columns.all_homes() {
-            let is_away = !self.disks[usize::from(self.disks.known(home.disk))].sealed;
-            *match home.state {
-                crate::columns::HomeState::Unbuilt | crate::columns::HomeState::Refused => {
+        for (location, count) in self.config.code.columns.all_locations() {
+            let is_away = !self.disks[usize::from(self.disks.known(location.disk))].sealed;
+            *match location.state {
+                crate::columns::LocationState::Unbuilt | crate::columns::LocationState::Refused => {
                     &mut status.unbuilt
                 }
                 _ if is_away => &mut status.away,
@@ -266,16 +271,18 @@ impl Mirror {
         }
         let visits = self.visits();
         status.regions_waiting = heat.pending() + (visits + self.coding.leaving.len()) as u64;
-        (status.is_working, status.is_full) =
-            (heat.queued() > 0 || visits > 0, heat.fill >= super::limits::FULL);
+        (status.is_working, status.is_full) = (
+            heat.queued() > 0 || visits > 0,
+            heat.fill >= super::parts::limits::FULL,
+        );
         status.is_surveyed = heat.unmapped.is_empty() && !groups.is_busy();
 
         let has_column = |uuid| {
             self.config
                 .code
                 .columns
-                .all_homes()
-                .any(|(home, _)| home.disk == uuid)
+                .all_locations()
+                .any(|(location, _)| location.disk == uuid)
         };
         status.records = std::array::from_fn(|n| {
             self.disks
@@ -291,13 +298,20 @@ impl Mirror {
     /// An estimate of how many of the replicas' records lie above stripes, from the regions of some chunks.
     fn overwritten(&self, records: u64) -> u64 {
         let (mut all, mut above) = (0, 0);
-        for c in (0..self.chunks.len() as u32)
+        for chunk_no in self
+            .chunks
+            .ids()
             .step_by((self.chunks.len() / SAMPLES) | 1)
             .take_while(|_| records > 0)
         {
-            let (mirrored, group) = (self.coding.heat.mirrored(c), self.config.code.columns.group(c));
+            let (mirrored, group) = (
+                self.coding.heat.mirrored(chunk_no),
+                self.config.code.columns.group(chunk_no.0),
+            );
             let striped = group.map_or(0, |group| {
-                group.scheme.regions(c, self.coding.groups[group].striped)
+                group
+                    .scheme
+                    .regions(chunk_no.0, self.coding.groups[group].striped)
             });
             (all, above) = (
                 all + mirrored.count_ones(),

@@ -60,7 +60,7 @@ fn an_operation_is_served_before_the_other_chunks_are_ready() {
         scene.pass(0, 25_000);
         assert_eq!(scene.mirror.status().unready, 0);
         assert_ne!(scene.mirror.status().stable, Version::ZERO);
-        let recorded = |slot: &crate::config::Slot| slot.boot != Default::default();
+        let recorded = |replica: &crate::config::Replica| replica.boot != Default::default();
         assert!(scene.config.chunks.iter().flatten().all(recorded));
         assert_eq!(scene.mirror.chunks.loaded(), 0, "idle chunks should be unloaded");
     }
@@ -110,7 +110,7 @@ fn a_power_loss_is_reported_at_attach() {
             .for_each(|&disk: &u128| scene.power_losses[disk as usize - 1] += 1);
         [1, 2, 3].iter().for_each(|&disk| scene.disk_comes(disk));
         assert_eq!(scene.mirror.phase(), Phase::Serving);
-        assert_eq!(scene.mirror.reported_loss, Some(lost.len() == 2));
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(lost.len() == 2));
     }
 }
 
@@ -120,7 +120,7 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     let mut scene = Scene::attached_anew(&[&[1, 2], &[3]], &[1, 2, 3], Limits::default());
     scene.pass(0, 2_000);
     scene.disk_goes(2);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::Stale);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::Stale);
     scene.config.generation.0 += 1;
     scene.mirror = Mirror::new(scene.config.clone(), Limits::default());
     scene.rebuilds = true;
@@ -128,11 +128,11 @@ fn a_stale_replica_is_rebuilt_if_its_disk_comes_up_during_attach() {
     scene.mirror.attach(&mut scene.out);
     scene.chunk(0);
     scene.pass(0, 100);
-    assert!(!scene.mirror.chunks.is_loaded(0) && scene.mirror.phase() == Phase::Attaching);
+    assert!(!scene.mirror.chunks.is_loaded(ChunkNo(0)) && scene.mirror.phase() == Phase::Attaching);
     scene.disk_comes(2);
     scene.disk_comes(3);
     scene.pass(200, 4_000);
-    assert_eq!(scene.config.chunks[0][1].state, SlotState::InSync);
+    assert_eq!(scene.config.chunks[0][1].state, ReplicaState::InSync);
 }
 
 /// A promotion records the disk's power cycle. If this owner died after it, the next one would see no loss.
@@ -156,12 +156,12 @@ fn no_replica_is_promoted_before_a_power_loss_is_reported() {
         scene.pass(0, 5_000);
         assert_eq!(scene.mirror.phase(), Phase::Attaching);
         let state = |scene: &Scene| scene.config.chunks[0][1].state;
-        let expected = [SlotState::InSync, SlotState::Rebuilding][usize::from(power_lost)];
+        let expected = [ReplicaState::InSync, ReplicaState::Rebuilding][usize::from(power_lost)];
         assert_eq!(state(&scene), expected);
         scene.disk_comes(3);
         scene.pass(5_100, 7_000);
-        assert_eq!(scene.mirror.reported_loss, Some(power_lost));
-        assert_eq!(state(&scene), SlotState::InSync);
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(power_lost));
+        assert_eq!(state(&scene), ReplicaState::InSync);
     }
 }
 
@@ -195,7 +195,7 @@ fn the_volume_fails_if_the_only_disk_with_its_unflushed_writes_is_dropped() {
         }
         scene.pass(0, 3_000);
         assert_eq!(scene.mirror.phase(), Phase::Serving);
-        assert_eq!(scene.mirror.reported_loss, Some(false));
+        assert_eq!(scene.mirror.attachment.reported_loss, Some(false));
         scene.commit(&Change::MarkStale {
             disk: DiskUuid(2),
             chunks: (0..8).collect(),

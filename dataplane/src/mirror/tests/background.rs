@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ONE_REGION: Allowance = Allowance { tasks: 1, bytes: 1 };
+const ONE_REGION: Allowance = Allowance { resyncs: 1, bytes: 1 };
 
 impl Scene {
     fn allow(&mut self, allowance: Allowance) {
@@ -28,7 +28,7 @@ fn a_sweep_is_urgent_while_a_comparison_or_hashing_waits_for_it() {
         let mut scene = Scene::of(Limits::default(), &[&[1, 2]]);
         scene.pass(0, 2_000);
         scene.allow(Allowance::default());
-        scene.mirror.sweep_region(0, 0);
+        scene.mirror.sweep_region(ChunkNo(0), 0);
         assert_eq!(scene.mirror.backlog(), Some(Backlog::Sweep));
         match hashes {
             true => _ = scene.hash(1),
@@ -45,8 +45,8 @@ fn rebuilds_wait_for_an_allowance_and_finish_chunks_with_one_copy_first() {
     scene.allow(Allowance::default());
     scene.rebuilds = true;
     for c in 0..3 {
-        let slot = &mut scene.config.chunks.edit(c)[1];
-        (slot.state, slot.incarnation) = (SlotState::Stale, 2);
+        let replica = &mut scene.config.chunks.edit(c)[1];
+        (replica.state, replica.incarnation) = (ReplicaState::Stale, 2);
     }
     scene.config.config += 1;
     scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
@@ -83,7 +83,7 @@ fn a_sweep_goes_before_a_rebuild_only_if_the_replica_lacked_room() {
         scene.disk_comes(3);
         scene.pass(5_100, 6_000);
         assert_eq!(scene.mirror.backlog(), Some(Backlog::OneCopy));
-        scene.mirror.sweep_region(0, 9);
+        scene.mirror.sweep_region(ChunkNo(0), 9);
         scene.allow(ONE_REGION);
         assert_eq!(scene.mirror.sweeps.is_waiting(), !lacked_room);
     }
@@ -96,7 +96,7 @@ fn a_repair_needs_no_allowance() {
     scene.allow(Allowance::default());
     scene.rotted = true;
     scene.chunk(0).check = 1;
-    scene.mirror.queue_work(0);
+    scene.mirror.queue_work(ChunkNo(0));
     scene.pass(2_100, 2_200);
     assert!(!scene.rotted);
 }
@@ -111,8 +111,13 @@ fn the_hash_pass_finds_data_that_differs_under_equal_records() {
     // The scene's disks put nothing into the memory of a read. This one does.
     scene.reads_lost.push(VolumeDisk(1));
     assert_eq!(scene.hash(3).regions_left, 1);
-    let task = scene.mirror.tasks.iter_mut().find(|task| task.works()).unwrap();
-    task.memory.as_mut().unwrap().bytes_mut(0, 1)[7] ^= 1;
+    let resync = scene
+        .mirror
+        .resyncs
+        .iter_mut()
+        .find(|resync| resync.works())
+        .unwrap();
+    resync.memory.as_mut().unwrap().bytes_mut(0, 1)[7] ^= 1;
     let (holes, bad, lost, crcs) = (0, 0, 0, [0; 16]);
     let read = scene.stuck.pop().unwrap();
     scene.mirror.replied(

@@ -5,26 +5,26 @@ use std::sync::Arc;
 use super::scene::Records;
 use super::*;
 use crate::code::{Scheme, is_column};
-use crate::columns::{Columns, Home, HomeState};
+use crate::columns::{Columns, Location, LocationState};
 use crate::config::{Base, Change};
 use crate::ids::{ChunkKey, LayerId, VolumeId};
 use crate::planted::{Bug, holds_without};
 use crate::replica::{ExtentImage, Reply, Status};
 
 /// A group of 2+1 whose parity has this state.
-fn columns(parity: HomeState) -> Columns {
-    let home = |(state, disk)| {
-        vec![Home {
+fn columns(parity: LocationState) -> Columns {
+    let location = |(state, disk)| {
+        vec![Location {
             disk: DiskUuid(disk),
             scheme: Scheme::TwoOne,
             state,
             incarnation: 1,
         }]
     };
-    [HomeState::Whole, HomeState::Whole, parity]
+    [LocationState::Whole, LocationState::Whole, parity]
         .into_iter()
         .zip(1..)
-        .map(home)
+        .map(location)
         .chain(vec![Vec::new(); 3])
         .collect()
 }
@@ -39,7 +39,7 @@ pub(super) fn full() -> ExtentImage {
 
 impl Scene {
     /// A volume with one stripe, which is set to a scheme. Its proposals stay pending.
-    pub(super) fn striped(scheme: Option<Scheme>, parity: HomeState) -> Self {
+    pub(super) fn striped(scheme: Option<Scheme>, parity: LocationState) -> Self {
         let (mut scene, columns) = (Scene::new(), columns(parity));
         let part = |n| {
             Some((
@@ -75,7 +75,7 @@ impl Scene {
             epochs: self.config.history.epochs(Version(1)),
             shown: 1,
             config: 1,
-            columns: columns(HomeState::Whole),
+            columns: columns(LocationState::Whole),
             chunks: self.config.chunks.clone(),
         };
         self.mirror.set_bases(vec![base.clone()], &mut self.out);
@@ -97,33 +97,36 @@ impl Scene {
 
 #[test]
 fn columns_are_dropped_when_what_was_lifted_is_durable() {
-    let proposes = |slow| Scene::striped(None, HomeState::Whole).proposes(slow);
+    let proposes = |slow| Scene::striped(None, LocationState::Whole).proposes(slow);
     assert_eq!(proposes(None), Some(Change::Lifted(vec![0])));
     holds_without(Bug::LiftedBeforeFlush, || proposes(Some(1)).is_none());
 }
 
 #[test]
 fn a_column_is_whole_when_it_is_durable() {
-    let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt).proposes(slow);
-    assert_eq!(proposes(None), Some(Change::Columns(vec![(2, HomeState::Whole)])));
+    let proposes = |slow| Scene::striped(Some(Scheme::TwoOne), LocationState::Unbuilt).proposes(slow);
+    assert_eq!(
+        proposes(None),
+        Some(Change::Columns(vec![(2, LocationState::Whole)]))
+    );
     holds_without(Bug::BuiltBeforeFlush, || proposes(Some(2)).is_none());
 }
 
 #[test]
 fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
     scene.pass(100, 500);
     scene.records.as_mut().unwrap().0.retain(|at, _| at.0 != 2);
     scene.no_room.push(VolumeDisk(2));
     // The scene has three disks, so the successor shares one with another column.
-    let mut homes: Vec<_> = scene.config.code.columns.iter().map(<[_]>::to_vec).collect();
-    let successor = Home {
-        state: HomeState::Unbuilt,
+    let mut locations: Vec<_> = scene.config.code.columns.iter().map(<[_]>::to_vec).collect();
+    let successor = Location {
+        state: LocationState::Unbuilt,
         incarnation: 2,
-        ..homes[1][0]
+        ..locations[1][0]
     };
-    homes[2].push(successor);
-    scene.config.code.columns = homes.into_iter().collect();
+    locations[2].push(successor);
+    scene.config.code.columns = locations.into_iter().collect();
     scene.follow();
     for now in (600..5_000).step_by(100) {
         scene.pass(now, now);
@@ -131,19 +134,13 @@ fn a_column_without_room_for_its_repair_does_not_hold_up_its_successor() {
         scene.digests_lost.clear();
     }
     let change = scene.proposed.pop().map(|proposal| proposal.change);
-    assert_eq!(change, Some(Change::Columns(vec![(2, HomeState::Whole)])));
+    assert_eq!(change, Some(Change::Columns(vec![(2, LocationState::Whole)])));
 }
 
-/// A volume with stamps and one stripe.
-fn stamped() -> Scene {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+/// A volume with one stripe, which ripens in a second.
+fn ripening() -> Scene {
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
     scene.mirror.limits.ripen_ms = 1_000;
-    scene.config.stamp = crate::stamp::Stamp {
-        config: scene.config.config + 1,
-        digest: 7,
-    };
-    scene.follow();
-    scene.play();
     scene
 }
 
@@ -151,7 +148,7 @@ fn stamped() -> Scene {
 fn hide_stripe(scene: &mut Scene, arena: &Arena) {
     scene.submit(0, OpKind::Write, arena);
     scene.play();
-    let key = scene.mirror.chunk_ref(0, 0).key;
+    let key = scene.mirror.chunk_ref(ChunkNo(0), 0).key;
     let image = ExtentImage {
         version: scene.newest[0],
         ..full()
@@ -162,7 +159,7 @@ fn hide_stripe(scene: &mut Scene, arena: &Arena) {
 
 /// That volume, 2.5 s after such a write. No flush of one disk has ended since.
 fn rewritten(slow: u16) -> Scene {
-    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    let (mut scene, arena) = (ripening(), Arena::new(1).unwrap());
     scene.flushes_lost.push(VolumeDisk(slow));
     hide_stripe(&mut scene, &arena);
     scene.pass(100, 2_500);
@@ -171,7 +168,7 @@ fn rewritten(slow: u16) -> Scene {
 
 /// That volume at 2.5 s, half a second after such a write. Its visit waits for an allowance.
 fn unvisited(arena: &Arena) -> Scene {
-    let mut scene = stamped();
+    let mut scene = ripening();
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     scene.pass(100, 2_000);
     hide_stripe(&mut scene, arena);
@@ -235,7 +232,7 @@ fn stalled_coding_makes_a_discard_skip_stripes_only_if_nothing_lacks_room() {
 /// Two stripes that are half hidden would return no slot.
 #[test]
 fn a_discard_spends_the_last_slots_on_one_stripe() {
-    let (mut scene, arena) = (stamped(), Arena::new(1).unwrap());
+    let (mut scene, arena) = (ripening(), Arena::new(1).unwrap());
     scene.pass(100, 2_000);
     scene.rooms_lost = vec![VolumeDisk(0), VolumeDisk(1)];
     let tell_spare = |scene: &mut Scene, spare: u32| {
@@ -306,11 +303,11 @@ fn a_repeated_resync_flushes_although_it_has_nothing_to_copy() {
     let mut scene = unvisited(&arena);
     scene.pass(2_600, 4_000);
     scene.flushes_lost.push(VolumeDisk(1));
-    scene.mirror.unsettle(0, 0);
+    scene.mirror.unsettle(ChunkNo(0), 0);
     scene.pass(4_100, 4_500);
-    assert_eq!(scene.mirror.unsettled, 1);
+    assert_eq!(scene.mirror.unsettled.regions, 1);
     answer_stuck(&mut scene, || Reply::Done);
-    assert_eq!(scene.mirror.unsettled, 0);
+    assert_eq!(scene.mirror.unsettled.regions, 0);
 }
 
 #[test]
@@ -337,13 +334,13 @@ fn a_stripe_ripens_from_the_end_of_a_shared_flush() {
 }
 
 #[test]
-fn a_column_without_a_home_counts_as_away() {
+fn a_column_without_a_location_counts_as_away() {
     let mut scene = Scene::new();
-    let mut homes: Vec<_> = columns(HomeState::Whole).iter().map(<[_]>::to_vec).collect();
-    homes[2].clear();
+    let mut locations: Vec<_> = columns(LocationState::Whole).iter().map(<[_]>::to_vec).collect();
+    locations[2].clear();
     scene.records = Some(Records(Default::default()));
     (scene.config.code.scheme, scene.config.code.columns) =
-        (Some(Scheme::TwoOne), homes.into_iter().collect());
+        (Some(Scheme::TwoOne), locations.into_iter().collect());
     Arc::make_mut(&mut scene.config.history).is_coded = true;
     scene.follow();
     scene.pass(100, 500);
@@ -357,27 +354,27 @@ fn a_column_without_a_home_counts_as_away() {
 #[test]
 fn a_lift_that_one_replica_refuses_unsettles_its_region() {
     holds_without(Bug::ShedLeavesUnequal, || {
-        let mut scene = Scene::striped(None, HomeState::Whole);
+        let mut scene = Scene::striped(None, LocationState::Whole);
         scene.no_room.push(VolumeDisk(1));
         scene.pass(100, 1_000);
-        scene.mirror.unsettled > 0
+        scene.mirror.unsettled.regions > 0
     });
 }
 
 #[test]
 fn a_chunk_that_is_added_to_a_leaving_band_does_not_sink() {
     let parts = |scheme| {
-        let mut scene = Scene::striped(Some(scheme), HomeState::Whole);
+        let mut scene = Scene::striped(Some(scheme), LocationState::Whole);
         scene.undecided = false;
         // The lift gets no further than its first read.
         scene.reads_lost.push(VolumeDisk(0));
         scene.pass(100, 500);
         scene.reads_lost.clear();
-        let mut slots = scene.config.chunks[0].to_vec();
-        slots
+        let mut replicas = scene.config.chunks[0].to_vec();
+        replicas
             .iter_mut()
-            .for_each(|slot| (slot.boot, slot.power) = Default::default());
-        scene.config.chunks.extend([slots]);
+            .for_each(|replica| (replica.boot, replica.power) = Default::default());
+        scene.config.chunks.extend([replicas]);
         scene.config.size *= 2;
         let key = ChunkKey {
             volume: VolumeId(1),
@@ -434,18 +431,14 @@ fn a_clone_asks_again_if_its_base_was_lifted_before_the_answer() {
 }
 
 impl Scene {
-    /// A clone with stamps, whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
+    /// A clone whose stripe is hidden by zeros that an earlier owner has left. Its coded base is empty.
     fn trimmed_clone() -> (Scene, Base) {
-        let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Whole);
+        let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Whole);
         let base = scene.add_coded_base();
-        scene.config.stamp = crate::stamp::Stamp {
-            config: scene.config.config + 1,
-            digest: 7,
-        };
         scene.follow();
         scene.play();
-        scene.mirror.load(0);
-        let key = scene.mirror.chunk_ref(0, 0).key;
+        scene.mirror.load(ChunkNo(0));
+        let key = scene.mirror.chunk_ref(ChunkNo(0), 0).key;
         let zeros = ExtentImage {
             version: Version(0x20),
             zero: !0,
@@ -484,9 +477,9 @@ fn a_trimmed_stripe_stays_if_any_column_of_the_base_knows_of_data() {
 fn a_hole_in_a_coded_base_needs_k_columns() {
     for (whole, stays) in [(2usize, false), (1, true)] {
         let (mut scene, mut base) = Scene::trimmed_clone();
-        let mut homes: Vec<_> = base.columns.iter().map(<[_]>::to_vec).collect();
-        homes[whole..].fill(Vec::new());
-        base.columns = homes.into_iter().collect();
+        let mut locations: Vec<_> = base.columns.iter().map(<[_]>::to_vec).collect();
+        locations[whole..].fill(Vec::new());
+        base.columns = locations.into_iter().collect();
         scene.mirror.set_bases(vec![base], &mut scene.out);
         scene.pass(100, 3_000);
         assert_eq!(scene.has_own_stripe(), stays, "{whole} columns");
@@ -531,7 +524,7 @@ fn a_base_that_was_lifted_before_its_answer_shows_no_hole() {
     scene.mirror.replied(scene.stuck[0], absent, &mut scene.out);
     scene.pass(1_100, 3_000);
     assert_eq!(
-        [0, 1].map(|e| scene.mirror.is_hole((0, e))),
+        [0, 1].map(|e| scene.mirror.is_hole((ChunkNo(0), e))),
         [Some(false), Some(true)]
     );
     assert!(scene.has_own_stripe());
@@ -543,9 +536,9 @@ fn the_holes_of_a_base_are_found_once_its_salvage_has_ended() {
     for (salvage, is_hole) in [(Some(Arc::default()), false), (None, true)] {
         base.salvage = salvage;
         scene.mirror.set_bases(vec![base.clone()], &mut scene.out);
-        scene.mirror.probe_in_background((0, 0), &mut scene.out);
+        scene.mirror.probe_in_background((ChunkNo(0), 0), &mut scene.out);
         scene.play();
-        assert_eq!(scene.mirror.is_hole((0, 0)), Some(is_hole));
+        assert_eq!(scene.mirror.is_hole((ChunkNo(0), 0)), Some(is_hole));
     }
 }
 

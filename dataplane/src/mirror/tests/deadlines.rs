@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::code::Scheme;
-use crate::columns::HomeState;
+use crate::columns::LocationState;
 use crate::config::Change;
+use crate::mirror::parts::deadline::Deadline;
 
 const LIMIT_MS: u64 = 140_000;
 
@@ -20,14 +21,14 @@ impl Scene {
     }
 
     /// Lets time pass as a reactor does, without ticks while the volume rests. Returns the number of ticks.
-    fn keep_deadlines(&mut self, ms: u64, tasks: u16) -> u64 {
+    fn keep_deadlines(&mut self, ms: u64, resyncs: u16) -> u64 {
         let (mut now, end, mut ticks) = (self.mirror.now, self.mirror.now + ms, 0);
         while now < end {
             self.mirror.woken(now);
             self.mirror.tick(now, &mut self.out);
             let rests_until = self.mirror.rests_until().unwrap_or(0);
             if rests_until <= now && self.mirror.has_due_regions() {
-                self.mirror.catch_up(tasks, &mut self.out);
+                self.mirror.catch_up(resyncs, &mut self.out);
             }
             self.play();
             (now, ticks) = (rests_until.max(now + 100), ticks + 1);
@@ -40,7 +41,7 @@ impl Scene {
     }
 
     fn queue_merges(&mut self) {
-        (0..64).for_each(|region| self.mirror.sweep_region(0, region));
+        (0..64).for_each(|region| self.mirror.sweep_region(ChunkNo(0), region));
     }
 }
 
@@ -51,8 +52,8 @@ fn merges_and_rebuilds_are_spread_over_half_of_their_time() {
         if chore == Chore::Merge {
             scene.queue_merges();
         } else {
-            let slot = &mut scene.config.chunks.edit(0)[1];
-            (slot.state, slot.incarnation, scene.rebuilds) = (SlotState::Stale, 2, true);
+            let replica = &mut scene.config.chunks.edit(0)[1];
+            (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
         }
         scene.follow();
         scene.keep_deadlines(LIMIT_MS / 4, 1);
@@ -68,26 +69,26 @@ fn merges_and_rebuilds_are_spread_over_half_of_their_time() {
 
 #[test]
 fn a_column_is_built_by_its_deadline() {
-    let mut scene = Scene::striped(Some(Scheme::TwoOne), HomeState::Unbuilt);
+    let mut scene = Scene::striped(Some(Scheme::TwoOne), LocationState::Unbuilt);
     // A comparison would build the column too.
     scene.mirror.limits.compare_ms = 1_000 * LIMIT_MS;
-    scene.mirror.deadlines = Chore::ALL.map(|chore| Deadline::new(chore, LIMIT_MS));
+    scene.mirror.chores.deadlines = Chore::ALL.map(|chore| Deadline::new(chore, LIMIT_MS));
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     scene.keep_deadlines(LIMIT_MS / 4, 1);
     assert!(scene.chore(Chore::Rebuild).regions > 0 && scene.proposed.is_empty());
     scene.keep_deadlines(LIMIT_MS / 3, 1);
     assert_eq!(
         scene.proposed[0].change,
-        Change::Columns(vec![(2, HomeState::Whole)])
+        Change::Columns(vec![(2, LocationState::Whole)])
     );
 }
 
 #[test]
-fn work_without_tasks_is_behind_after_its_deadline_until_it_is_done() {
+fn work_without_resyncs_is_behind_after_its_deadline_until_it_is_done() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.queue_merges();
-    for (ms, tasks, is_behind) in [(LIMIT_MS - 5_000, 0, false), (10_000, 0, true), (1_000, 1, false)] {
-        scene.keep_deadlines(ms, tasks);
+    for (ms, resyncs, is_behind) in [(LIMIT_MS - 5_000, 0, false), (10_000, 0, true), (1_000, 1, false)] {
+        scene.keep_deadlines(ms, resyncs);
         assert_eq!(
             [Chore::Merge, Chore::Scrub].map(|chore| scene.chore(chore).is_behind),
             [is_behind; 2]
@@ -116,14 +117,14 @@ fn a_resting_volume_wakes_for_its_scrub_and_is_not_behind() {
 }
 
 #[test]
-fn needed_merges_keep_a_task_only_shortly_after_a_grant() {
+fn needed_merges_keep_a_resync_only_shortly_after_a_grant() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.keep_deadlines(1_000, 0);
-    scene.mirror.crowded_until = u64::MAX;
+    scene.mirror.crowding.until = u64::MAX;
     scene.mirror.catch_up(3, &mut scene.out);
     let granted = scene.mirror.now;
-    for (after, tasks) in [(100, 1), (900, 1), (1_000, 0)] {
+    for (after, resyncs) in [(100, 1), (900, 1), (1_000, 0)] {
         scene.mirror.tick(granted + after, &mut scene.out);
-        assert_eq!(scene.mirror.due_tasks, tasks, "{after}");
+        assert_eq!(scene.mirror.chores.due_resyncs, resyncs, "{after}");
     }
 }

@@ -1,7 +1,7 @@
 //! The test fixture: a mirror with a driver that simulates its disks and the control state.
 
 use super::super::*;
-use crate::config::{Change, Slot, SlotState};
+use crate::config::{Change, Proposal, Replica, ReplicaState};
 use crate::geometry::Geometry;
 use crate::ids::{BLOCK, BootId, CHUNK, ChunkKey, Generation, LayerId, PowerId, VolumeId};
 use crate::memory::{Arena, Payload};
@@ -105,9 +105,9 @@ impl Scene {
 
     /// A volume whose chunks lie on these disks.
     pub(super) fn of(limits: Limits, chunks: &[&[u128]]) -> Self {
-        let slot = |n| Slot {
+        let replica = |n| Replica {
             disk: DiskUuid(n),
-            state: SlotState::InSync,
+            state: ReplicaState::InSync,
             incarnation: 1,
             boot: BootId::default(),
             power: PowerId::default(),
@@ -123,11 +123,11 @@ impl Scene {
             config: 1,
             chunks: chunks
                 .iter()
-                .map(|disks| disks.iter().map(|&n| slot(n)).collect())
+                .map(|disks| disks.iter().map(|&n| replica(n)).collect())
                 .collect(),
             history: Default::default(),
             code: Default::default(),
-            stamp: Default::default(),
+            stamp: crate::stamp::Stamp { config: 1, digest: 1 },
             salvage: None,
         };
         let mut scene = Scene {
@@ -200,109 +200,13 @@ impl Scene {
                         header,
                         request,
                     } if !self.silent.contains(&disk) => {
-                        let d = usize::from(disk.0);
-                        self.flushes[d] += u32::from(request == Request::Flush);
-                        self.copied[d] &= request != Request::Flush;
-                        let lost = match request {
-                            Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
-                            Request::Install { .. } => &self.installs_lost,
-                            Request::Room => &self.rooms_lost,
-                            Request::Flush => &self.flushes_lost,
-                            Request::Digest { .. } => &self.digests_lost,
-                            Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
-                            Request::Read { .. } => &self.reads_lost,
-                            _ => &Vec::new(),
-                        };
-                        self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
-                        self.column_reads += u32::from(
-                            matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
-                        );
-                        if lost.contains(&disk)
-                            || self.maps.is_some() && matches!(request, Request::Summary { .. })
-                        {
+                        if self.loses(disk, &request) {
                             self.stuck.push(id);
-                            continue;
-                        }
-                        if let Some(records) = &mut self.records
-                            && let Some(reply) = records.answer(disk, &request, self.no_room.contains(&disk))
-                        {
-                            if matches!(reply, Reply::Refused(_)) {
-                                self.digests_lost.push(disk);
-                            }
+                        } else if let Some(reply) = self.answer(disk, header, request) {
                             self.mirror.replied(id, reply, &mut self.out);
-                            continue;
+                        } else {
+                            seals.push((usize::from(disk.0), header.generation, id));
                         }
-                        if self.no_room.contains(&disk) && matches!(request, Request::Write { .. }) {
-                            let refused = Reply::Refused(Status::NoSpace);
-                            self.mirror.replied(id, refused, &mut self.out);
-                            continue;
-                        }
-                        if request == Request::Seal {
-                            seals.push((d, header.generation, id));
-                        } else if !request.is_for_base() {
-                            assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
-                            self.heard[d] = header.stable;
-                        }
-                        if let Request::Write { version, span, .. } = request {
-                            assert!(version > self.newest[d], "versions grow");
-                            self.newest[d] = version;
-                            if span.extent == 0 {
-                                self.first[d].version = version;
-                                self.first[d].valid |= span.mask();
-                            }
-                        }
-                        if let Request::Zero { span, .. } = request
-                            && d == 0
-                        {
-                            self.zeroed.push(span.extent);
-                        }
-                        if let Request::GiveUp { region, undo, .. } = request {
-                            assert!(
-                                !undo || !self.copied[d],
-                                "mark removed before the copy was flushed"
-                            );
-                            self.given_up[d] = self.given_up[d] & !(1 << region) | u64::from(!undo) << region;
-                        }
-                        if let Request::Install { image, write, .. } = request {
-                            self.unreadable &= d != 0 || write == 0;
-                            self.first[d] = image;
-                            self.copied[d] = true;
-                            self.bad[d] &= !write;
-                            self.rotted &= d != 1;
-                            self.torn &= d != 0;
-                        }
-                        let reply = match request {
-                            Request::Seal => continue,
-                            Request::Map(_) if self.maps.is_some() => Reply::Map {
-                                records: self.maps.unwrap_or_default()[d],
-                                in_doubt: 0,
-                                extents: 1,
-                            },
-                            Request::Digest { chunk, region, .. } => Reply::Digest {
-                                in_doubt: (self.torn || self.in_doubt) && d == 0,
-                                given_up: self.given_up[d] >> region & 1 != 0,
-                                suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
-                                extents: Box::new(self.digests(d, &request)),
-                                others: Default::default(),
-                            },
-                            Request::Read { .. } => Reply::Read {
-                                holes: u16::from(
-                                    self.newest[d] == Version::ZERO && !self.rotten.contains(&disk),
-                                ),
-                                bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
-                                lost: 0,
-                                crcs: [0; 16],
-                                absent: u16::from(self.config.history.has_base && !request.is_for_base()),
-                                crc_u: 0,
-                                stripe: Default::default(),
-                            },
-                            Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
-                            Request::Confirm if self.sealed_by_another.contains(&disk) => {
-                                Reply::Refused(Status::StaleGeneration)
-                            }
-                            _ => Reply::Done,
-                        };
-                        self.mirror.replied(id, reply, &mut self.out);
                     }
                     Effect::Propose(proposal) if self.undecided => self.proposed.push(proposal),
                     Effect::Propose(proposal) => {
@@ -350,22 +254,128 @@ impl Scene {
         }
     }
 
+    /// Counts a request. Returns whether it gets stuck.
+    fn loses(&mut self, disk: VolumeDisk, request: &Request) -> bool {
+        let d = usize::from(disk.0);
+        self.flushes[d] += u32::from(*request == Request::Flush);
+        self.copied[d] &= *request != Request::Flush;
+        let lost = match request {
+            Request::Write { .. } | Request::Merge { .. } => &self.writes_lost,
+            Request::Install { .. } => &self.installs_lost,
+            Request::Room => &self.rooms_lost,
+            Request::Flush => &self.flushes_lost,
+            Request::Digest { .. } => &self.digests_lost,
+            Request::Read { .. } if request.is_for_base() => &self.base_reads_lost,
+            Request::Read { .. } => &self.reads_lost,
+            _ => &Vec::new(),
+        };
+        self.digests += u32::from(matches!(request, Request::Digest { region: 0, .. }));
+        self.column_reads += u32::from(
+            matches!(request, Request::Read { span, .. } if crate::code::is_column(span.chunk.key.layer)),
+        );
+        lost.contains(&disk) || self.maps.is_some() && matches!(request, Request::Summary { .. })
+    }
+
+    /// The answer of a disk to a request. A seal has none yet.
+    fn answer(&mut self, disk: VolumeDisk, header: Header, request: Request) -> Option<Reply> {
+        let d = usize::from(disk.0);
+        if let Some(records) = &mut self.records
+            && let Some(reply) = records.answer(disk, &request, self.no_room.contains(&disk))
+        {
+            if matches!(reply, Reply::Refused(_)) {
+                self.digests_lost.push(disk);
+            }
+            return Some(reply);
+        }
+        if self.no_room.contains(&disk) && matches!(request, Request::Write { .. }) {
+            return Some(Reply::Refused(Status::NoSpace));
+        }
+        if request != Request::Seal && !request.is_for_base() {
+            assert_eq!(header.generation, self.obeys[d], "wrong generation for this disk");
+            self.heard[d] = header.stable;
+        }
+        self.note_change(d, request);
+        let reply = match request {
+            Request::Seal => return None,
+            Request::Map(_) if self.maps.is_some() => Reply::Map {
+                records: self.maps.unwrap_or_default()[d],
+                in_doubt: 0,
+                extents: 1,
+            },
+            Request::Digest { chunk, region, .. } => Reply::Digest {
+                in_doubt: (self.torn || self.in_doubt) && d == 0,
+                given_up: self.given_up[d] >> region & 1 != 0,
+                suspect: self.suspect.contains(&(disk, chunk.key.chunk)),
+                extents: Box::new(self.digests(d, &request)),
+                others: Default::default(),
+            },
+            Request::Read { .. } => Reply::Read {
+                holes: u16::from(self.newest[d] == Version::ZERO && !self.rotten.contains(&disk)),
+                bad: u16::from(self.rotten.contains(&disk) || self.unreadable && d == 0),
+                lost: 0,
+                crcs: [0; 16],
+                absent: u16::from(self.config.history.has_base && !request.is_for_base()),
+                crc_u: 0,
+                stripe: Default::default(),
+            },
+            Request::CreateChunk(_) if self.full => Reply::Refused(Status::NoSpace),
+            Request::Confirm if self.sealed_by_another.contains(&disk) => {
+                Reply::Refused(Status::StaleGeneration)
+            }
+            _ => Reply::Done,
+        };
+        Some(reply)
+    }
+
+    /// Notes what a request changes on a disk.
+    fn note_change(&mut self, d: usize, request: Request) {
+        if let Request::Write { version, span, .. } = request {
+            assert!(version > self.newest[d], "versions grow");
+            self.newest[d] = version;
+            if span.extent == 0 {
+                self.first[d].version = version;
+                self.first[d].valid |= span.mask();
+            }
+        }
+        if let Request::Zero { span, .. } = request
+            && d == 0
+        {
+            self.zeroed.push(span.extent);
+        }
+        if let Request::GiveUp { region, undo, .. } = request {
+            assert!(
+                !undo || !self.copied[d],
+                "mark removed before the copy was flushed"
+            );
+            self.given_up[d] = self.given_up[d] & !(1 << region) | u64::from(!undo) << region;
+        }
+        if let Request::Install { image, write, .. } = request {
+            self.unreadable &= d != 0 || write == 0;
+            self.first[d] = image;
+            self.copied[d] = true;
+            self.bad[d] &= !write;
+            self.rotted &= d != 1;
+            self.torn &= d != 0;
+        }
+    }
+
     /// The replicas on a disk: those with a recorded boot, and `begins_lost` ones at any stage of initialization.
     fn held_by(&self, disk: VolumeDisk) -> Vec<Held> {
         let uuid = self.mirror.disk(disk);
-        let slots = (0..).zip(&self.config.chunks).flat_map(|(chunk, slots)| {
-            let slots = slots.iter();
-            slots.map(move |slot| (chunk, slot))
+        let replicas = (0..).zip(&self.config.chunks).flat_map(|(chunk, replicas)| {
+            let replicas = replicas.iter();
+            replicas.map(move |replica| (chunk, replica))
         });
-        let held =
-            slots.filter(|(_, slot)| slot.disk == uuid && (slot.boot != BootId::default() || slot.lost));
-        held.map(|(chunk, slot)| {
+        let held = replicas.filter(|(_, replica)| {
+            replica.disk == uuid && (replica.boot != BootId::default() || replica.lost)
+        });
+        held.map(|(chunk, replica)| {
             let key = ChunkKey {
                 volume: VolumeId(1),
                 layer: LayerId(1),
                 chunk,
             };
-            let incarnation = slot.incarnation;
+            let incarnation = replica.incarnation;
             let suspect = self.suspect.contains(&(disk, chunk));
             Held {
                 chunk: ChunkRef { key, incarnation },
@@ -423,21 +433,21 @@ impl Scene {
         let mut scene = Scene::equal_and_rebuilding(arena);
         scene.undecided = true;
         scene.chunk(0).locked = 0;
-        scene.mirror.touch(0);
+        scene.mirror.touch(ChunkNo(0));
         scene.pass(5_100, 6_000);
         assert_eq!(scene.proposed.len(), 1, "the promotion should be pending");
         scene
     }
 
-    pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::chunk::Chunk {
-        self.mirror.load(c);
-        &mut self.mirror.chunks[c as usize]
+    pub(super) fn chunk(&mut self, c: u32) -> &mut crate::mirror::parts::chunk::Chunk {
+        self.mirror.load(ChunkNo(c));
+        &mut self.mirror.chunks[ChunkNo(c)]
     }
 
-    /// Moves a slot of the first chunk to another disk.
-    pub(super) fn replace(&mut self, slot: usize, disk: u128) {
-        let slot = &mut self.config.chunks.edit(0)[slot];
-        (slot.disk, slot.incarnation) = (DiskUuid(disk), 2);
+    /// Moves a replica of the first chunk to another disk.
+    pub(super) fn replace(&mut self, replica: usize, disk: u128) {
+        let replica = &mut self.config.chunks.edit(0)[replica];
+        (replica.disk, replica.incarnation) = (DiskUuid(disk), 2);
     }
 
     pub(super) fn commit(&mut self, change: &Change) {
@@ -449,19 +459,19 @@ impl Scene {
             unreachable!("the volume has no snapshots")
         };
         for &chunk in chunks {
-            let mut slots = self.config.chunks.edit(chunk as usize);
-            for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
+            let mut replicas = self.config.chunks.edit(chunk as usize);
+            for replica in replicas.iter_mut().filter(|replica| replica.disk == *disk) {
                 match *change {
-                    Change::MarkStale { .. } => slot.state = SlotState::Stale,
-                    Change::StartRebuild { .. } if self.rebuilds => slot.state = SlotState::Rebuilding,
+                    Change::MarkStale { .. } => replica.state = ReplicaState::Stale,
+                    Change::StartRebuild { .. } if self.rebuilds => replica.state = ReplicaState::Rebuilding,
                     Change::StartRebuild { .. }
                     | Change::Swept { .. }
                     | Change::Columns(_)
                     | Change::Lifted(_)
                     | Change::Missing(..) => {}
                     Change::MarkInSync { boot, power, .. } => {
-                        (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power);
-                        slot.lost = false;
+                        (replica.state, replica.boot, replica.power) = (ReplicaState::InSync, boot, power);
+                        replica.lost = false;
                     }
                 }
             }
@@ -504,8 +514,8 @@ impl Scene {
         scene.disk_comes(2);
         scene.pass(2_100, 5_000);
         assert_eq!(scene.first[0], scene.first[1]);
-        let made = scene.chunk(0).slots.iter().find(|slot| slot.active);
-        assert_eq!(made.map(|slot| slot.clean), Some(!(1 << 5)));
+        let made = scene.chunk(0).replicas.iter().find(|replica| replica.active);
+        assert_eq!(made.map(|replica| replica.clean), Some(!(1 << 5)));
         scene
     }
 }

@@ -10,12 +10,12 @@ fn waiting(disks: &[u128], backlog: Backlog) -> Scene {
     scene.pass(0, 2_000);
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     if matches!(backlog, Backlog::Sweep | Backlog::UrgentSweep) {
-        (0..64).for_each(|region| scene.mirror.sweep_region(0, region));
+        (0..64).for_each(|region| scene.mirror.sweep_region(ChunkNo(0), region));
     }
     match backlog {
         Backlog::OneCopy | Backlog::Rebuild => {
-            let slot = &mut scene.config.chunks.edit(0)[1];
-            (slot.state, slot.incarnation, scene.rebuilds) = (SlotState::Stale, 2, true);
+            let replica = &mut scene.config.chunks.edit(0)[1];
+            (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
         }
         Backlog::Sweep => {}
         Backlog::UrgentSweep | Backlog::Hashing => scene.mirror.hash_replicas(Some(1), &mut scene.out),
@@ -27,14 +27,14 @@ fn waiting(disks: &[u128], backlog: Backlog) -> Scene {
     scene
 }
 
-/// A tick of the reactor with one task. One byte is enough for one region. Returns what counts against the rate.
+/// A tick of the reactor with one resync. One byte is enough for one region. Returns what counts against the rate.
 fn tick(shares: &mut Shares, scenes: &mut [Scene], bytes: u64) -> u64 {
     shares.begin();
     for (scene, n) in scenes.iter_mut().zip(0..) {
         shares.note(VolumeIndex(n), &mut scene.mirror);
     }
     let spent = shares.spent();
-    shares.give(Allowance { tasks: 1, bytes }, 0, |index, part| {
+    shares.give(Allowance { resyncs: 1, bytes }, 0, |index, part| {
         let scene = &mut scenes[usize::from(index.0)];
         scene.mirror.allow(part, &mut scene.out);
         scene.mirror.is_copying()
@@ -63,8 +63,8 @@ fn a_verification_keeps_its_pace_beside_the_work_of_an_unavailable_volume() {
 fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
     let mut scenes = [Backlog::Sweep, Backlog::Verifying].map(|backlog| waiting(&[1, 2], backlog));
     let mut shares = Shares::new();
-    scenes[0].mirror.load(0);
-    scenes[0].mirror.pause(0);
+    scenes[0].mirror.load(ChunkNo(0));
+    scenes[0].mirror.pause(ChunkNo(0));
     tick(&mut shares, &mut scenes, 1);
     scenes[0].pass(9_100, 10_000);
     for (bytes, left) in [(0, 63), (0, 63), (1, 62)] {
@@ -75,11 +75,11 @@ fn a_stalled_sweep_takes_its_rank_back_even_while_the_rate_is_used_up() {
 }
 
 #[test]
-fn a_sweep_keeps_its_share_while_comparisons_have_all_tasks() {
+fn a_sweep_keeps_its_share_while_comparisons_have_all_resyncs() {
     let mut scenes = [waiting(&[1, 2], Backlog::Sweep)];
     let scene = &mut scenes[0];
-    scene.mirror.load(0);
-    (32..36).for_each(|region| scene.mirror.check_region((0, region)));
+    scene.mirror.load(ChunkNo(0));
+    (32..36).for_each(|region| scene.mirror.check_region((ChunkNo(0), region)));
     // As in a reactor, the allowance comes before any reply to the requests of the tick.
     scene.mirror.tick(9_100, &mut scene.out);
     tick(&mut Shares::new(), &mut scenes, 1);
@@ -100,7 +100,7 @@ fn due_work_uses_up_no_rate_of_more_urgent_work() {
             Rebuild => waiting(&[1, 2, 3], backlog),
             _ => waiting(&[1, 2], backlog),
         });
-        scenes[0].mirror.crowded_until = if is_crowded { u64::MAX } else { 0 };
+        scenes[0].mirror.crowding.until = if is_crowded { u64::MAX } else { 0 };
         let mut shares = Shares::new();
         tick(&mut shares, &mut scenes, 0);
         // The first volume has the allowance, so all that the second copies was due.

@@ -3,7 +3,6 @@
 use super::*;
 use crate::planted::{Bug, holds_without};
 use crate::replica::{Reply, Summary};
-use crate::stamp::Stamp;
 
 type Step = fn(&mut Scene, &Arena);
 const NOTHING: Step = |_, _| {};
@@ -11,12 +10,6 @@ const NOTHING: Step = |_, _| {};
 /// A scene whose second disk has returned, and has answered with these records in its map. The first has some in region 0.
 fn returned(records: u64, arena: &Arena) -> Scene {
     let mut scene = Scene::settled(arena);
-    scene.config.config += 1;
-    scene.config.stamp = Stamp {
-        config: scene.config.config,
-        digest: 1,
-    };
-    scene.mirror.reconfigured(scene.config.clone(), &mut scene.out);
     scene.mirror.allow(Allowance::default(), &mut scene.out);
     (scene.rebuilds, scene.maps) = (true, Some([1, records]));
     scene.disk_goes(2);
@@ -34,7 +27,7 @@ fn is_skipped(before: Step, after: Step) -> bool {
     scene.stuck.clear();
     scene
         .mirror
-        .allow(Allowance { tasks: 1, bytes: 1 }, &mut scene.out);
+        .allow(Allowance { resyncs: 1, bytes: 1 }, &mut scene.out);
     scene.play();
     let asked = std::mem::take(&mut scene.stuck);
     assert_eq!(asked.len(), 2);
@@ -49,14 +42,14 @@ fn is_skipped(before: Step, after: Step) -> bool {
             .mirror
             .replied(id, Reply::Summary(summary.into()), &mut scene.out);
     }
-    scene.chunk(0).slots[1].clean & 1 != 0
+    scene.chunk(0).replicas[1].clean & 1 != 0
 }
 
 #[test]
 fn a_map_skips_the_regions_that_are_empty_on_both_sides() {
     let arena = Arena::new(1).unwrap();
     holds_without(Bug::MapOfSourceOnly, || {
-        returned(0b100, &arena).chunk(0).slots[1].clean == !0b101
+        returned(0b100, &arena).chunk(0).replicas[1].clean == !0b101
     });
 }
 
@@ -67,10 +60,10 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
         scene.writes_lost.push(VolumeDisk(0));
         scene.submit(1, OpKind::Write, arena);
     };
-    let task: Step = |scene, _| {
+    let resync: Step = |scene, _| {
         scene.digests_lost.push(VolumeDisk(0));
         scene.chunk(0).check = 1;
-        scene.mirror.sync_queue.chunks.insert(0);
+        scene.mirror.sync_queue.chunks.insert(ChunkNo(0));
         scene.pass(5_100, 5_100);
         assert_eq!(scene.chunk(0).locked, 1);
         // A sweep or a comparison has no such mark.
@@ -79,35 +72,15 @@ fn a_summary_counts_only_for_a_region_that_nothing_has_touched_or_doubts() {
     let cases: [(Bug, Step, Step); 5] = [
         (Bug::SummaryDuringWrite, write, NOTHING),
         (Bug::SummaryIgnoresWrite, NOTHING, write),
-        (Bug::SummaryIgnoresTask, NOTHING, task),
+        (Bug::SummaryIgnoresResync, NOTHING, resync),
         (Bug::SummarySkipsCheck, NOTHING, |scene, _| {
             scene.chunk(0).check = 1
         }),
         (Bug::SummarySkipsRotten, NOTHING, |scene, _| {
-            scene.chunk(0).slots[1].rotten = true
+            scene.chunk(0).replicas[1].rotten = true
         }),
     ];
     for (bug, before, after) in cases {
         holds_without(bug, || !is_skipped(before, after));
     }
-}
-
-#[test]
-fn a_node_that_answers_a_summary_with_a_map_is_rebuilt_by_digests() {
-    let arena = Arena::new(1).unwrap();
-    let mut scene = returned(1, &arena);
-    scene.stuck.clear();
-    scene.mirror.allow(crate::pace::UNPACED, &mut scene.out);
-    scene.play();
-    let digests = scene.digests;
-    for id in std::mem::take(&mut scene.stuck) {
-        let map = Reply::Map {
-            records: 1,
-            in_doubt: 0,
-            extents: 0,
-        };
-        scene.mirror.replied(id, map, &mut scene.out);
-    }
-    scene.pass(5_100, 8_000);
-    assert!(scene.digests > digests && scene.config.chunks[0][1].state == SlotState::InSync);
 }

@@ -38,9 +38,9 @@ impl Served {
             let (store, device) = store(up);
             scene.add_disk(*up, DiskService::Store(store, wrap(device)));
         }
-        let slots: Vec<_> = ups.iter().map(|up| slot(up, SlotState::InSync)).collect();
+        let replicas: Vec<_> = ups.iter().map(|up| replica(up, ReplicaState::InSync)).collect();
         let config = VolumeConfig {
-            chunks: [slots].into_iter().collect(),
+            chunks: [replicas].into_iter().collect(),
             ..config(&ups[0])
         };
         scene
@@ -135,14 +135,14 @@ pub(super) fn commit(scene: &mut Scene, volume: VolumeIndex, config: &mut Volume
         unreachable!("the volume has no snapshots")
     };
     for &chunk in chunks {
-        let mut slots = config.chunks.edit(chunk as usize);
-        for slot in slots.iter_mut().filter(|slot| slot.disk == *disk) {
+        let mut replicas = config.chunks.edit(chunk as usize);
+        for replica in replicas.iter_mut().filter(|replica| replica.disk == *disk) {
             match proposal.change {
-                Change::MarkStale { .. } => slot.state = SlotState::Stale,
+                Change::MarkStale { .. } => replica.state = ReplicaState::Stale,
                 Change::Swept { .. } | Change::Columns(_) | Change::Lifted(_) | Change::Missing(..) => {}
-                Change::StartRebuild { .. } => slot.state = SlotState::Rebuilding,
+                Change::StartRebuild { .. } => replica.state = ReplicaState::Rebuilding,
                 Change::MarkInSync { boot, power, .. } => {
-                    (slot.state, slot.boot, slot.power) = (SlotState::InSync, boot, power)
+                    (replica.state, replica.boot, replica.power) = (ReplicaState::InSync, boot, power)
                 }
             }
         }
@@ -153,7 +153,7 @@ pub(super) fn commit(scene: &mut Scene, volume: VolumeIndex, config: &mut Volume
 }
 
 #[test]
-fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
+fn an_isolation_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
     for (is_silent, is_lifted) in [(false, true), (true, true), (true, false)] {
         let mut served = Served::new(2);
         let writes = |served: &Served| {
@@ -168,12 +168,12 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
                 .writes
         };
         let state = |served: &Served| served.config.chunks[0][1].state;
-        let cut = |seconds| {
-            let (cut, lasts) = (vec![up(2, 1).uuid], Duration::from_secs(seconds));
+        let isolate = |seconds| {
+            let (isolated, lasts) = (vec![up(2, 1).uuid], Duration::from_secs(seconds));
             Command::Rehearse(
                 VOLUME,
                 crate::messages::Rehearsal {
-                    cut,
+                    isolated,
                     is_silent,
                     lasts,
                     hash_pass: None,
@@ -181,16 +181,16 @@ fn a_cut_keeps_writes_from_its_disk_until_it_is_lifted_or_runs_out() {
             )
         };
         let before = writes(&served);
-        served.scene.shard.command(cut(3_600));
+        served.scene.shard.command(isolate(3_600));
         served.offer(true, 2 * BLOCK);
         served.until(Served::is_answered);
-        assert_eq!((writes(&served), state(&served)), (before, SlotState::Stale));
+        assert_eq!((writes(&served), state(&served)), (before, ReplicaState::Stale));
         served.scene.shard.command(if is_lifted {
             Command::Rehearse(VOLUME, Default::default())
         } else {
-            cut(1)
+            isolate(1)
         });
-        served.until(|served| state(served) == SlotState::InSync);
+        served.until(|served| state(served) == ReplicaState::InSync);
         let copied = served
             .scene
             .shard
@@ -211,7 +211,7 @@ fn a_cut_becomes_stable_without_the_ticks_that_would_prepare_its_chunks() {
     let count = 3 * crate::mirror::Limits::default().prepare as usize;
     let mut config = VolumeConfig {
         size: count as u64 * CHUNK,
-        chunks: vec![vec![slot(&up, SlotState::InSync)]; count]
+        chunks: vec![vec![replica(&up, ReplicaState::InSync)]; count]
             .into_iter()
             .collect(),
         ..config(&up)
@@ -330,6 +330,7 @@ fn beside_a_quiet_volume_a_large_request_is_served_in_parts() {
     served.offer(true, data.len());
     served.scene.shard.poll_queues();
     assert_eq!(served.scene.shard.stats.copied_in, EXTENT as u64);
+    served.scene.shard.carry();
     served.until(Served::is_answered);
     served.guest.write(BUFFER_AT, &vec![0; data.len()]);
     served.offer(false, data.len());

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use unibody_dataplane::code::Scheme;
-use unibody_dataplane::columns::{Home, HomeState};
-use unibody_dataplane::config::{Code, Slot};
+use unibody_dataplane::columns::{Location, LocationState};
+use unibody_dataplane::config::{Code, Replica};
 use unibody_dataplane::ids::{DiskUuid, EXTENT};
 use unibody_dataplane::mirror::{Allowance, Limits, Mirror, OpKind};
 
@@ -23,7 +23,7 @@ impl Meter {
         let chunks = &mut meter.config.chunks;
         chunks.change(0..chunks.len() as u32, |c, slots| {
             *slots = [c, c + 1]
-                .map(|n| Slot {
+                .map(|n| Replica {
                     disk: disk(n),
                     ..slots[0]
                 })
@@ -42,10 +42,10 @@ impl Meter {
         let (config, scheme) = (&mut self.config, Scheme::TwoOne);
         config.config += 1;
         let home = |n| {
-            vec![Home {
+            vec![Location {
                 disk: disk(n),
                 scheme,
-                state: HomeState::New,
+                state: LocationState::New,
                 incarnation: config.config,
             }]
         };

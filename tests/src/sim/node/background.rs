@@ -49,7 +49,7 @@ impl World {
             return Ok(());
         }
         let allowance = Allowance {
-            tasks: self.random.below(7) as u16,
+            resyncs: self.random.below(7) as u16,
             bytes: self.random.pick(&[0, 100 << 10, 1 << 20, u64::MAX]),
         };
         let (number, faulty) = ((self.now / 3_000_000) as u32, self.faulty);
@@ -141,7 +141,7 @@ impl World {
                 .store
                 .as_ref()?
                 .locate(&read.header, &read.span, read.view)?;
-            Some((node, located.location.offset))
+            Some((node, located.target.offset))
         };
         mirror.disks().zip(0..).filter_map(locate).collect()
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use unibody_dataplane::config::{Change, Slot, SlotState, VolumeConfig};
+use unibody_dataplane::config::{Change, Replica, ReplicaState, VolumeConfig};
 use unibody_dataplane::ids::{DiskUuid, EXTENT, PowerId};
 use unibody_dataplane::mirror::{Limits, Mirror, Phase};
 use unibody_dataplane::store::layout::Layout;
-use unibody_dataplane::store::{OpenError, OpenOptions, Store};
+use unibody_dataplane::store::{OpenError, OpenOptions, OpenReport, Store};
 use unibody_state::planner::Placer;
 use unibody_state::{Applied, Command, Disk, NodeId};
 
@@ -67,7 +67,6 @@ impl World {
             ripen_ms: self.profile.cold_ms,
             away_ms: 30_000,
             old_copy_ms: 30_000,
-            stamps: self.profile.is_stamped(),
             keep_zeros_ms: self.profile.keep_zeros_ms,
             ..Limits::default()
         };
@@ -123,56 +122,14 @@ impl World {
             power: entry.power,
             cache_bytes: self.profile.cache_bytes,
             recorded: entry.position,
-            upgrade: self.profile.upgrades_at_once(),
+            upgrade: !self.profile.has_old_disks(),
             accepted: self.control.disks[&Disk(entry.uuid)].older,
         };
         let opened = Store::open(&mut entry.disk, &options);
         let blown = entry.disk.blown();
         entry.disk.set_fuse(None);
         match opened {
-            Ok((mut store, report)) => {
-                if self.profile.has_junk() {
-                    store.erase_in_background();
-                }
-                store.set_write_through(self.profile.is_write_through());
-                let remembered = store.power() != entry.power;
-                entry.position = entry.position.max(store.position());
-                let stats = store.stats();
-                let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
-                // The guest also writes the last extent of the volume.
-                entry.worn_out = usable
-                    <= self.profile.spread
-                        * if self.profile.snapshots == 0 {
-                            1
-                        } else {
-                            super::snapshots::RECORDS
-                        };
-                entry.store = Some(store);
-                (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
-                (entry.tags, entry.reads) = Default::default();
-                note!(self, "open {node} {report:?}");
-                self.mark(&[
-                    7,
-                    self.now,
-                    node as u64,
-                    report.replayed_blocks,
-                    report.in_doubt_regions,
-                ]);
-                self.add("journal blocks replayed", report.replayed_blocks);
-                self.add("disk with a record of lost writes", u64::from(remembered));
-                self.add("regions in doubt", report.in_doubt_regions);
-                self.add("clean openings", u64::from(report.clean));
-                self.add("damage found at opening", u64::from(!report.damage.is_empty()));
-                if !report.damage.is_empty()
-                    && self.profile.damage == Damage::None
-                    && !self.nodes[node].replaced
-                {
-                    return Err(format!("disk {node} was found damaged: {:?}", report.damage));
-                }
-                self.record(node)?;
-                let uuid = self.nodes[node].uuid;
-                self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
-            }
+            Ok((store, report)) => self.opened(node, store, &report),
             Err(OpenError::Older { found, recorded })
                 if self.nodes[node].replaced
                     || self.profile.damage == Damage::Within && node == self.victim =>
@@ -207,6 +164,49 @@ impl World {
                 Err(format!("disk {node} does not open: {error}"))
             }
         }
+    }
+
+    /// Puts the store of a disk that has opened into service.
+    fn opened(&mut self, node: usize, mut store: Store, report: &OpenReport) -> Checked {
+        let entry = &mut self.nodes[node];
+        if self.profile.has_junk() {
+            store.erase_in_background();
+        }
+        store.set_write_through(self.profile.is_write_through());
+        let remembered = store.power() != entry.power;
+        entry.position = entry.position.max(store.position());
+        let stats = store.stats();
+        let usable = stats.capacity_bytes / EXTENT as u64 - stats.quarantined_slots.min(entry.rotten);
+        // The guest also writes the last extent of the volume.
+        entry.worn_out = usable
+            <= self.profile.spread
+                * if self.profile.snapshots == 0 {
+                    1
+                } else {
+                    super::snapshots::RECORDS
+                };
+        entry.store = Some(store);
+        (entry.up, entry.cut, entry.failed, entry.batched) = (true, false, false, false);
+        (entry.tags, entry.reads) = Default::default();
+        note!(self, "open {node} {report:?}");
+        self.mark(&[
+            7,
+            self.now,
+            node as u64,
+            report.replayed_blocks,
+            report.in_doubt_regions,
+        ]);
+        self.add("journal blocks replayed", report.replayed_blocks);
+        self.add("disk with a record of lost writes", u64::from(remembered));
+        self.add("regions in doubt", report.in_doubt_regions);
+        self.add("clean openings", u64::from(report.clean));
+        self.add("damage found at opening", u64::from(!report.damage.is_empty()));
+        if !report.damage.is_empty() && self.profile.damage == Damage::None && !self.nodes[node].replaced {
+            return Err(format!("disk {node} was found damaged: {:?}", report.damage));
+        }
+        self.record(node)?;
+        let uuid = self.nodes[node].uuid;
+        self.mirrors(|mirror, out| mirror.disk_up(uuid, true, out))
     }
 
     pub(super) fn open(&mut self, node: usize, boot: u64) -> Checked {
@@ -414,7 +414,7 @@ impl World {
         let safe = configs.iter().flat_map(|config| &config.chunks).all(|slots| {
             !slots.iter().any(|slot| slot.disk == uuid)
                 || slots.iter().any(|slot| {
-                    slot.disk != uuid && slot.state == SlotState::InSync && serving(self, slot.disk)
+                    slot.disk != uuid && slot.state == ReplicaState::InSync && serving(self, slot.disk)
                 })
         });
         let safe = safe && self.has_enough_columns(Disk(uuid), |disk| serving(self, disk.0));
@@ -452,12 +452,12 @@ impl World {
             let slots = &before.chunks[c as usize];
             let was = slots.iter().find(|slot| slot.disk == *disk)?;
             let is = after.chunks[c as usize].iter().find(|slot| slot.disk == *disk)?;
-            if (was.state, is.state) != (SlotState::Rebuilding, SlotState::InSync) {
+            if (was.state, is.state) != (ReplicaState::Rebuilding, ReplicaState::InSync) {
                 return None;
             }
             let other = slots
                 .iter()
-                .find(|slot| slot.state == SlotState::InSync && slot.disk != *disk)?;
+                .find(|slot| slot.state == ReplicaState::InSync && slot.disk != *disk)?;
             Some(other.disk)
         });
         if let Some(disk) = source
@@ -540,8 +540,8 @@ impl World {
         let node = self.random.below(self.nodes.len() as u64) as usize;
         // If a disk is destroyed and the others lose power before its replicas are committed as stale, no owner may give up
         // the lost writes by itself, and there is no command by which an operator could. So avoid losing power until then.
-        let is_lost = |slot: &Slot| {
-            slot.state == SlotState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
+        let is_lost = |slot: &Replica| {
+            slot.state == ReplicaState::InSync && self.node(slot.disk).is_none_or(|n| self.nodes[n].gone)
         };
         let is_any_gone = self.nodes.iter().any(|node| node.gone);
         if is_any_gone
@@ -617,7 +617,7 @@ impl World {
             false => data.clone(),
         };
         // The log is damaged only where all metadata is, and not for good.
-        let spares_log = self.profile.is_upgraded() && (range.start > 0 || self.profile.weak > 0);
+        let spares_log = range.start > 0 || self.profile.weak > 0;
         let used: Vec<u64> = entry
             .disk
             .used()
