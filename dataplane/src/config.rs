@@ -96,7 +96,7 @@ pub struct VolumeConfig {
     pub config: u32,
     /// The replicas of each chunk, at most [`REPLICAS_MAX`].
     pub chunks: Placement<Replica>,
-    /// Its snapshots and branches.
+    /// Its snapshots and forks.
     pub history: Arc<History>,
     /// Its coded layer.
     pub code: Code,

@@ -1,11 +1,11 @@
 //! Which past states of a volume are retained, and which records each of them shows. Pure functions.
 //!
 //! A snapshot is a version: it shows the writes up to that one. An extent has one record for each *epoch* in which it was
-//! written. An epoch is named by the first version that can belong to it: one above a snapshot, or the start of a branch.
+//! written. An epoch is named by the first version that can belong to it: one above a snapshot, or the start of a fork.
 //! A volume that never had a snapshot has only epoch zero.
 //!
 //! A *view* shows a set of epochs, and reads each block from the newest of their records that knows it. A restore starts a
-//! *branch*: its views skip the epochs between the restored snapshot and the restore.
+//! *fork*: its views skip the epochs between the restored snapshot and the restore.
 
 use crate::ids::{Generation, Version};
 use crate::planted::{self, Bug};
@@ -17,17 +17,17 @@ pub const GAPS_MAX: usize = 6;
 /// The version of the head, above all others.
 pub const HEAD: Version = Version(u64::MAX);
 
-/// The start of a branch.
+/// The start of a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Branch {
-    /// The first generation that writes to the branch.
+pub struct Fork {
+    /// The first generation that writes to the fork.
     pub start: Generation,
     /// The version that the volume was restored to.
     pub from: Version,
 }
 
-impl Branch {
-    /// The branch's first epoch.
+impl Fork {
+    /// The fork's first epoch.
     pub fn first(self) -> Version {
         Version(u64::from(self.start.0) << Version::COUNTER_BITS)
     }
@@ -44,7 +44,7 @@ impl Branch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epochs {
     top: [u32; 2],
-    /// The start and the origin of each branch, newest first. Unused entries are zero.
+    /// The start and the origin of each fork, newest first. Unused entries are zero.
     gaps: [(u32, [u32; 2]); GAPS_MAX],
 }
 
@@ -57,11 +57,11 @@ fn whole([low, high]: [u32; 2]) -> Version {
 }
 
 impl Epochs {
-    /// The epochs up to `top` on these branches. `None` if there are more than [`GAPS_MAX`].
-    pub fn new(top: Version, branches: impl IntoIterator<Item = Branch>) -> Option<Self> {
+    /// The epochs up to `top` on these forks. `None` if there are more than [`GAPS_MAX`].
+    pub fn new(top: Version, forks: impl IntoIterator<Item = Fork>) -> Option<Self> {
         let mut gaps = [(0, [0; 2]); GAPS_MAX];
-        for (n, branch) in branches.into_iter().enumerate() {
-            *gaps.get_mut(n)? = (branch.start.0, halves(branch.from));
+        for (n, fork) in forks.into_iter().enumerate() {
+            *gaps.get_mut(n)? = (fork.start.0, halves(fork.from));
         }
         let top = halves(top);
         Some(Epochs { top, gaps })
@@ -72,10 +72,10 @@ impl Epochs {
         whole(self.top)
     }
 
-    /// The branches that the view passes, newest first.
-    pub fn branches(&self) -> impl Iterator<Item = Branch> {
+    /// The forks that the view passes, newest first.
+    pub fn forks(&self) -> impl Iterator<Item = Fork> {
         let used = self.gaps.iter().take_while(|(start, _)| *start != 0);
-        used.map(|&(start, from)| Branch {
+        used.map(|&(start, from)| Fork {
             start: Generation(start),
             from: whole(from),
         })
@@ -83,7 +83,7 @@ impl Epochs {
 
     /// Whether the view shows the records of an epoch.
     pub fn shows(&self, epoch: Version) -> bool {
-        epoch <= self.top() && !self.branches().any(|branch| branch.skips(epoch))
+        epoch <= self.top() && !self.forks().any(|fork| fork.skips(epoch))
     }
 }
 
@@ -93,7 +93,7 @@ pub struct History {
     /// The versions that snapshots name or clones are based on, ascending.
     pub retained: Vec<Version>,
     /// Ascending by start. No view passes more than [`GAPS_MAX`] of them.
-    pub branches: Vec<Branch>,
+    pub forks: Vec<Fork>,
     /// The highest version that was ever retained. No lower one will be added.
     pub latest: Version,
     /// The volume is a clone: blocks that it never wrote are read from its bases.
@@ -121,12 +121,12 @@ impl History {
         self.has_base || self.is_coded
     }
 
-    /// The branches that the view of a version passes, newest first.
-    pub fn path(&self, mut version: Version) -> impl Iterator<Item = Branch> {
-        self.branches.iter().rev().copied().filter(move |branch| {
-            let is_passed = branch.first() <= version;
+    /// The forks that the view of a version passes, newest first.
+    pub fn path(&self, mut version: Version) -> impl Iterator<Item = Fork> {
+        self.forks.iter().rev().copied().filter(move |fork| {
+            let is_passed = fork.first() <= version;
             if is_passed {
-                version = branch.from;
+                version = fork.from;
             }
             is_passed
         })
@@ -150,24 +150,24 @@ impl History {
     /// The lowest epoch that only the head shows. Records from this epoch on are written in place.
     pub fn floor(&self) -> Version {
         let frozen = self.retained.last().map_or(0, |version| version.0 + 1);
-        let branch = self.branches.last().map_or(0, |branch| branch.first().0);
+        let fork = self.forks.last().map_or(0, |fork| fork.first().0);
         let covers = self.has_beneath() && !planted::on(Bug::WriteInEpochZero);
-        Version(frozen.max(branch).max(covers.into()))
+        Version(frozen.max(fork).max(covers.into()))
     }
 
-    /// Whether no view passes the branch.
-    pub fn is_unused(&self, branch: Branch) -> bool {
+    /// Whether no view passes the fork.
+    pub fn is_unused(&self, fork: Fork) -> bool {
         !self
             .views()
-            .any(|view| self.path(view).any(|passed| passed == branch))
+            .any(|view| self.path(view).any(|passed| passed == fork))
     }
 
-    /// Whether no view shows an epoch that the branch skips. After a sweep such a branch has nothing to skip.
-    pub fn skips_nothing(&self, branch: Branch) -> bool {
-        // Each range that a view shows ends at its version or at the origin of a branch.
+    /// Whether no view shows an epoch that the fork skips. After a sweep such a fork has nothing to skip.
+    pub fn skips_nothing(&self, fork: Fork) -> bool {
+        // Each range that a view shows ends at its version or at the origin of a fork.
         !self
             .views()
-            .any(|view| branch.skips(view) || self.path(view).any(|passed| branch.skips(passed.from)))
+            .any(|view| fork.skips(view) || self.path(view).any(|passed| fork.skips(passed.from)))
     }
 }
 
@@ -179,9 +179,9 @@ mod tests {
         Version::new(Generation(generation), counter)
     }
 
-    fn branch(start: u32, from: Version) -> Branch {
+    fn fork(start: u32, from: Version) -> Fork {
         let start = Generation(start);
-        Branch { start, from }
+        Fork { start, from }
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
         let (a, b, c) = (version(1, 10), version(1, 20), version(2, 5));
         let history = History {
             retained: vec![a, b, c],
-            branches: vec![branch(2, a), branch(3, b)],
+            forks: vec![fork(2, a), fork(3, b)],
             ..History::default()
         };
         let epochs = [
@@ -208,17 +208,17 @@ mod tests {
     }
 
     #[test]
-    fn a_branch_is_needed_while_a_view_shows_what_it_skips() {
+    fn a_fork_is_needed_while_a_view_shows_what_it_skips() {
         let (a, b) = (version(1, 10), version(1, 20));
         let mut history = History {
             retained: vec![a, b],
-            branches: vec![branch(2, a)],
+            forks: vec![fork(2, a)],
             ..History::default()
         };
-        assert!(!history.skips_nothing(branch(2, a)));
+        assert!(!history.skips_nothing(fork(2, a)));
         history.retained = vec![a];
-        assert!(history.skips_nothing(branch(2, a)) && !history.is_unused(branch(2, a)));
+        assert!(history.skips_nothing(fork(2, a)) && !history.is_unused(fork(2, a)));
         history.is_kept = true;
-        assert!(history.is_unused(branch(2, a)));
+        assert!(history.is_unused(fork(2, a)));
     }
 }

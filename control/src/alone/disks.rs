@@ -350,12 +350,20 @@ impl Alone {
         let mut sizes: Vec<_> = chunks.map(|chunk| size(chunk.key)).collect();
         for volume in state.volumes.values() {
             for group in volume.columns.groups() {
-                let homes = volume.columns.of_group(group);
-                let largest = homes
+                let locations = volume.columns.of_group(group);
+                let largest = locations
                     .clone()
-                    .map(|(n, home)| size(home.chunk_ref(VolumeId(volume.id), group.first + n as u32).key))
+                    .map(|(n, location)| {
+                        size(
+                            location
+                                .chunk_ref(VolumeId(volume.id), group.first + n as u32)
+                                .key,
+                        )
+                    })
                     .max();
-                sizes.extend(largest.filter(|_| homes.clone().any(|(_, home)| home.disk.0 == from)));
+                sizes.extend(
+                    largest.filter(|_| locations.clone().any(|(_, location)| location.disk.0 == from)),
+                );
             }
         }
         sizes.into_iter().fold((0, 0), |(bytes, chunks), extents_there| {

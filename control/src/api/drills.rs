@@ -177,13 +177,15 @@ pub(super) async fn drill_placement(
         .chunks
         .iter()
         .map(|slots| slots.iter().map(|slot| slot.disk.to_string()).collect());
-    let homes = |group: Group| {
+    let locations = |group: Group| {
         group
             .columns()
             .filter_map(|column| Some(volume.columns.locations(column).first()?.disk.to_string()))
             .collect()
     };
-    Ok(Json(chunks.chain(volume.columns.groups().map(homes)).collect()))
+    Ok(Json(
+        chunks.chain(volume.columns.groups().map(locations)).collect(),
+    ))
 }
 
 /// The disks whose failure is forecast.

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::*;
-use crate::history::{Branch, History};
+use crate::history::{Fork, History};
 use crate::ids::Generation;
 
 const SCHEME: Scheme = Scheme::TwoOne;
@@ -113,7 +113,7 @@ struct State {
     columns: [Option<Part>; 3],
     generation: u32,
     snapshots: Vec<Version>,
-    branches: Vec<(Generation, Version)>,
+    forks: Vec<(Generation, Version)>,
     /// What each snapshot should read, and then the head.
     expected: Vec<[Extent; 2]>,
 }
@@ -156,10 +156,10 @@ impl State {
     }
 
     fn history(&self) -> History {
-        let branches = self.branches.iter().map(|&(start, from)| Branch { start, from });
+        let forks = self.forks.iter().map(|&(start, from)| Fork { start, from });
         History {
             retained: self.snapshots.clone(),
-            branches: branches.collect(),
+            forks: forks.collect(),
             is_coded: true,
             ..History::default()
         }
@@ -254,8 +254,7 @@ impl State {
             }
             Act::Restore(n) if n < head => {
                 next.generation += 1;
-                next.branches
-                    .push((Generation(next.generation), self.snapshots[n]));
+                next.forks.push((Generation(next.generation), self.snapshots[n]));
                 next.expected[head] = self.expected[n];
             }
             _ => return None,

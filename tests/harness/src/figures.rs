@@ -49,14 +49,3 @@ pub fn ratio(ours: &[f64], theirs: &[f64]) -> String {
         .collect();
     range(&mut ratios, 2)
 }
-
-/// A row of a Markdown table: the range of each side of some pairs, and their ratio.
-pub fn paired_row(name: &str, pairs: impl Iterator<Item = (f64, f64)>, digits: usize) -> String {
-    let (mut first, mut second): (Vec<_>, Vec<_>) = pairs.unzip();
-    let ratio = ratio(&first, &second);
-    format!(
-        "| {name} | {} | {} | {ratio} |",
-        range(&mut first, digits),
-        range(&mut second, digits)
-    )
-}

@@ -66,7 +66,7 @@ fn regressions() {
         (954, "the oracle compared replicas while an extent was being shed"),
         (
             3765,
-            "a branch that was kept for a stale replica kept discards from freeing the room for its resync",
+            "a fork that was kept for a stale replica kept discards from freeing the room for its resync",
         ),
         (
             1_003_691,

@@ -40,18 +40,18 @@ impl Disks {
                     let old = chunks
                         .iter()
                         .filter_map(|&chunk| before.old_copy(chunk, Disk(uuid)));
-                    let homes = columns.iter().filter_map(|&column| {
-                        let home = before
+                    let locations = columns.iter().filter_map(|&column| {
+                        let location = before
                             .columns
                             .locations(column)
                             .iter()
-                            .find(|home| home.disk.0 == uuid)?;
-                        Some(home.chunk_ref(VolumeId(before.id), column))
+                            .find(|location| location.disk.0 == uuid)?;
+                        Some(location.chunk_ref(VolumeId(before.id), column))
                     });
                     entry.disk.found.extend(
                         placed
                             .chain(old)
-                            .chain(homes)
+                            .chain(locations)
                             .filter(|chunk| current.is_none_or(|current| !current.holds(uuid, chunk))),
                     );
                 }

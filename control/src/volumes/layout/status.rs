@@ -31,17 +31,17 @@ pub(crate) fn coded_status(coding: &CodingStatus, copies: u32) -> CodedStatus {
 
 /// Adds the layout of a volume to its status, unless it has none.
 pub(crate) fn describe(state: &State, volume: &Volume, status: &mut VolumeStatus) {
-    let (layout, homes) = (&*volume.layout, volume.columns.all_locations());
+    let (layout, locations) = (&*volume.layout, volume.columns.all_locations());
     if *layout == Layout::default() && volume.columns.is_empty() {
         return;
     }
     let is_outside = |class: Option<&str>, disk| class.is_some_and(|class| class != state.class_of(disk));
     let (mut columns_to_change, mut in_scheme) = (0, 0);
     let mut misplaced = volume.count_replicas(|slot| is_outside(layout.class.as_deref(), slot.disk));
-    for (home, count) in homes.clone() {
-        if Some(home.scheme) == layout.code {
+    for (location, count) in locations.clone() {
+        if Some(location.scheme) == layout.code {
             in_scheme += count;
-            misplaced += u64::from(count) * u64::from(is_outside(layout.stripes_class(), home.disk));
+            misplaced += u64::from(count) * u64::from(is_outside(layout.stripes_class(), location.disk));
         } else {
             columns_to_change += u64::from(count);
         }
@@ -51,8 +51,8 @@ pub(crate) fn describe(state: &State, volume: &Volume, status: &mut VolumeStatus
         unibody_state::shell_word(&status.name),
         Vec::new(),
     );
-    let most = homes
-        .map(|(home, _)| home.scheme.parity())
+    let most = locations
+        .map(|(location, _)| location.scheme.parity())
         .fold(volume.mirror - 1, u32::min);
     let survives = match &*status.state {
         "healthy" | "moving" => most,

@@ -215,10 +215,10 @@ fn in_stripes(columns: &Columns<Disk>, later: &Columns<Disk>, found: &Found, chu
         return NONE;
     };
     let answers = group.columns().filter_map(|column| {
-        let home = columns
+        let location = columns
             .whole(column)
-            .filter(|home| later.whole(column) == Some(home))?;
-        found.get(&(column, home.disk, home.incarnation))
+            .filter(|location| later.whole(column) == Some(location))?;
+        found.get(&(column, location.disk, location.incarnation))
     });
     let (count, stripes) = answers.fold((0, NONE), |(count, all), stripes| {
         (count + 1, union(all, *stripes))

@@ -114,7 +114,7 @@ pub fn can_evacuate(state: &State, disk: Disk, online: &BTreeSet<Disk>, usage: &
         .copied()
         .unwrap_or_default();
     !state.has_replicas(disk.0)
-        || load.columns_leaving > 0 && state.volumes.values().flat_map(|volume| volume.columns.lists()).any(|(homes, _)| matches!(homes, [old, new] if old.disk == disk && new.state == LocationState::Unbuilt && online.contains(&new.disk)))
+        || load.columns_leaving > 0 && state.volumes.values().flat_map(|volume| volume.columns.lists()).any(|(locations, _)| matches!(locations, [old, new] if old.disk == disk && new.state == LocationState::Unbuilt && online.contains(&new.disk)))
         || load.columns > 0 && super::columns::without(state, &observed, disk).0 > 0
         || state.volumes.values().any(|volume| {
             let mut retries = refused

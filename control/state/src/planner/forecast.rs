@@ -211,17 +211,21 @@ pub fn traffic(
         let Command::Layout(LayoutCommand::Place {
             volume,
             scheme,
-            homes,
+            homes: locations,
         }) = command
         else {
             continue;
         };
         let volume = &state.volumes[&volume.name];
-        for (column, target) in homes {
+        for (column, target) in locations {
             let group = volume.columns.group_of_column(column).into_iter();
             let whole = group.flat_map(|group| volume.columns.of_group(group));
-            let sources = whole.filter(|(_, home)| home.is_whole() && left.online.contains(&home.disk));
-            let sources: Vec<_> = (sources.map(|(_, home)| home.disk).take(scheme.data() as usize)).collect();
+            let sources =
+                whole.filter(|(_, location)| location.is_whole() && left.online.contains(&location.disk));
+            let sources: Vec<_> = (sources
+                .map(|(_, location)| location.disk)
+                .take(scheme.data() as usize))
+            .collect();
             traffic.add(state, volume, &sources, Disk(target), stored(volume)[1]);
         }
     }

@@ -42,9 +42,9 @@ pub struct Salvage {
     /// About when old copies went stale, by their configuration.
     #[serde(skip_serializing_if = "is_default")]
     pub dates: BTreeMap<u32, u64>,
-    /// A sweep has left its branches for copies that it could not reach.
-    #[serde(skip_serializing_if = "is_default")]
-    pub keeps_branches: bool,
+    /// A sweep has left its forks for copies that it could not reach.
+    #[serde(rename = "keeps_branches", skip_serializing_if = "is_default")]
+    pub keeps_forks: bool,
     /// The chunks that are withheld.
     #[serde(skip_serializing_if = "is_default")]
     pub withheld: BTreeMap<u32, Age>,

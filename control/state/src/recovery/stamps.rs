@@ -1,7 +1,7 @@
 //! The rules for the [stamps](unibody_dataplane::stamp) of volumes. Since format 19.
 //!
 //! A stamp is renewed by each change after which the earlier record could misread or harm the disks: a replica stops being in
-//! sync, or the whole columns, the size, the snapshots, the clones or the branches change. A new owner is no such change, so
+//! sync, or the whole columns, the size, the snapshots, the clones or the forks change. A new owner is no such change, so
 //! the attachments of a restored state do not overtake the stamps on the disks.
 
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub(crate) struct Shape<'a> {
     pub(crate) is_kept: bool,
     /// Replicas that count as in sync have old data, and wait for a salvage.
     pub(crate) withholds: bool,
-    pub(crate) branches: &'a [(u32, Point)],
+    pub(crate) forks: &'a [(u32, Point)],
     /// The versions that have clones.
     pub(crate) cloned: BTreeSet<Point>,
     /// The hash of the groups that may have stripes.
@@ -37,18 +37,18 @@ impl Shape<'_> {
     /// Disks have this value, so it must never change.
     pub(crate) fn digest(&self) -> u32 {
         let mut hasher = blake3::Hasher::new_keyed(self.groups.as_bytes());
-        let branches = self
-            .branches
+        let forks = self
+            .forks
             .iter()
             .flat_map(|&(start, from)| [start.into(), from.0]);
         let words = [
             self.mib,
             u64::from(self.is_kept) | u64::from(self.withholds) << 1,
-            self.branches.len() as u64,
+            self.forks.len() as u64,
         ]
         .into_iter();
         for word in words
-            .chain(branches)
+            .chain(forks)
             .chain(self.cloned.iter().map(|version| version.0))
         {
             hasher.update(&word.to_le_bytes());
@@ -71,7 +71,7 @@ impl Volume {
             mib: self.size.div_ceil(MIB),
             is_kept: self.past.kept,
             withholds: !self.salvage.withheld.is_empty(),
-            branches: &self.past.branches,
+            forks: &self.past.forks,
             cloned: cloned.map(|retained| retained.version).collect(),
             groups: hash_groups(&self.columns),
         }
@@ -116,7 +116,7 @@ impl Volume {
         let has_moved = |column| self.columns.whole(column) != before.columns.whole(column);
         let view = |retained: &Retained| (retained.version, retained.clones > 0);
         let (old, new) = (&before.past, &self.past);
-        (before.size, old.kept, &old.branches) != (self.size, new.kept, &new.branches)
+        (before.size, old.kept, &old.forks) != (self.size, new.kept, &new.forks)
             || before.salvage.withheld.is_empty() != self.salvage.withheld.is_empty()
             || old.retained.iter().map(view).ne(new.retained.iter().map(view))
             || !planted::on(Bug::DropUnstamped)

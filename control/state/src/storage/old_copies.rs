@@ -3,7 +3,7 @@
 //! * A replica that goes stale is an *old copy*: it has all of its chunk, as of that time. If its slot moves to another disk, the
 //!   copy is kept until the slot is in sync again, unless its disk had no room for it.
 //! * Any other replica that a rebuild has begun is *partial*: its holes may have had data.
-//! * While there are such copies no branch is forgotten, because no sweep has removed its records from them.
+//! * While there are such copies no fork is forgotten, because no sweep has removed its records from them.
 
 use std::sync::Arc;
 
@@ -130,11 +130,11 @@ impl Volume {
 
     /// Forgets what was kept for old and partial copies, if none is left.
     pub(crate) fn forget_remnants(&mut self) {
-        if (self.salvage.keeps_branches || !self.salvage.dates.is_empty()) && !self.has_remnants() {
+        if (self.salvage.keeps_forks || !self.salvage.dates.is_empty()) && !self.has_remnants() {
             let salvage = Arc::make_mut(&mut self.salvage);
             salvage.dates.clear();
-            if std::mem::take(&mut salvage.keeps_branches) && self.past.unswept.is_none() {
-                self.forget_branches();
+            if std::mem::take(&mut salvage.keeps_forks) && self.past.unswept.is_none() {
+                self.forget_forks();
             }
         }
     }

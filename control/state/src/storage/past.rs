@@ -1,8 +1,8 @@
-//! The past of a volume as the control state keeps it: its snapshots, its branches and its base.
+//! The past of a volume as the control state keeps it: its snapshots, its forks and its base.
 
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::config::Base;
-use unibody_dataplane::history::{Branch, History};
+use unibody_dataplane::history::{Fork, History};
 use unibody_dataplane::ids::{Generation, LayerId, Version, VolumeId};
 use utoipa::ToSchema;
 
@@ -130,7 +130,7 @@ pub struct Origin {
     pub version: Point,
 }
 
-/// Snapshots, branches and base of a volume. Since format 12.
+/// Snapshots, forks and base of a volume. Since format 12.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Past {
@@ -138,8 +138,8 @@ pub struct Past {
     #[serde(skip_serializing_if = "is_default")]
     pub retained: Vec<Retained>,
     /// For each restore that still matters, the first generation after it and the version that it went back to.
-    #[serde(skip_serializing_if = "is_default")]
-    pub branches: Vec<(u32, Point)>,
+    #[serde(rename = "branches", skip_serializing_if = "is_default")]
+    pub forks: Vec<(u32, Point)>,
     /// The highest version that was ever retained.
     #[serde(skip_serializing_if = "is_default")]
     pub latest: Point,
@@ -195,7 +195,7 @@ impl Past {
 
     /// What the volume's owner needs of it.
     pub fn history(&self) -> History {
-        let branch = |&(start, from): &(u32, Point)| Branch {
+        let fork = |&(start, from): &(u32, Point)| Fork {
             start: Generation(start),
             from: from.version(),
         };
@@ -205,7 +205,7 @@ impl Past {
                 .iter()
                 .map(|retained| retained.version.version())
                 .collect(),
-            branches: self.branches.iter().map(branch).collect(),
+            forks: self.forks.iter().map(fork).collect(),
             latest: self.latest.version(),
             has_base: self.base.is_some(),
             is_coded: false,

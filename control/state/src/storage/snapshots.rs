@@ -2,9 +2,9 @@
 //!
 //! * A snapshot is a version that the volume's owner has cut and found stable, in the present generation.
 //! * A version is retained while it has a name or a clone. A deleted volume is *kept* while it has a retained version.
-//! * Whenever a view goes, the volume is marked unswept. A branch is forgotten only after a sweep has removed all that it
+//! * Whenever a view goes, the volume is marked unswept. A fork is forgotten only after a sweep has removed all that it
 //!   skips.
-//! * A restore ends the generation, so that the owner starts again with the new branch.
+//! * A restore ends the generation, so that the owner starts again with the new fork.
 
 use std::sync::Arc;
 
@@ -144,7 +144,7 @@ pub enum SnapshotCommand {
 }
 
 impl Volume {
-    /// Forgets the versions that have neither a name nor a clone, and the branches that no view passes.
+    /// Forgets the versions that have neither a name nor a clone, and the forks that no view passes.
     fn forget_unused(&mut self) {
         self.config += 1;
         let past = Arc::make_mut(&mut self.past);
@@ -156,40 +156,37 @@ impl Volume {
             past.unswept = Some(self.config);
         }
         let history = past.history();
-        let mut branches = history.branches.iter();
-        past.branches
-            .retain(|_| branches.next().is_some_and(|&branch| !history.is_unused(branch)));
+        let mut forks = history.forks.iter();
+        past.forks
+            .retain(|_| forks.next().is_some_and(|&fork| !history.is_unused(fork)));
         self.release_unchanged();
     }
 
     /// Records that the owner has swept the volume. Ignored if a view has gone since the sweep began.
-    pub(crate) fn swept(&mut self, number: u32, keeps_branches: bool) {
+    pub(crate) fn swept(&mut self, number: u32, keeps_forks: bool) {
         if self.past.unswept == Some(number) {
-            match keeps_branches && !self.past.branches.is_empty() {
-                true => Arc::make_mut(&mut self.salvage).keeps_branches = true,
-                false => self.forget_branches(),
+            match keeps_forks && !self.past.forks.is_empty() {
+                true => Arc::make_mut(&mut self.salvage).keeps_forks = true,
+                false => self.forget_forks(),
             }
             Arc::make_mut(&mut self.past).unswept = None;
         }
     }
 
-    /// Forgets the branches that have nothing to skip in a volume that is swept.
-    pub(crate) fn forget_branches(&mut self) {
+    /// Forgets the forks that have nothing to skip in a volume that is swept.
+    pub(crate) fn forget_forks(&mut self) {
         let past = Arc::make_mut(&mut self.past);
         let history = past.history();
-        let mut branches = history.branches.iter();
-        past.branches.retain(|_| {
-            branches
-                .next()
-                .is_some_and(|&branch| !history.skips_nothing(branch))
-        });
+        let mut forks = history.forks.iter();
+        past.forks
+            .retain(|_| forks.next().is_some_and(|&fork| !history.skips_nothing(fork)));
     }
 
     /// Notes that the disks may not show the snapshots any more. An image's snapshot goes only with its replicas.
     ///
-    /// A stale replica may be in sync now, with the records of branches that the others have swept. Writes must not go into those.
+    /// A stale replica may be in sync now, with the records of forks that the others have swept. Writes must not go into those.
     pub(crate) fn doubt_snapshots(&mut self) {
-        if self.salvage.keeps_branches {
+        if self.salvage.keeps_forks {
             Arc::make_mut(&mut self.past).unswept = Some(self.config);
         }
         if !self.past.retained.is_empty() && !self.past.image {
@@ -464,7 +461,7 @@ impl State {
                     volume.generation += 2;
                     volume.instance = random.wrapping_add(n);
                     let past = Arc::make_mut(&mut volume.past);
-                    past.branches.push((volume.generation, from));
+                    past.forks.push((volume.generation, from));
                     past.unswept = Some(volume.config + 1);
                 }
             }
@@ -594,8 +591,8 @@ impl State {
                 version <= past.latest && version.version().generation().0 <= volume.generation
             };
             let is_ordered =
-                history.retained.is_sorted_by(|a, b| a < b) && past.branches.is_sorted_by(|a, b| a.0 < b.0);
-            let is_branch = |&(start, from): &(u32, Point)| {
+                history.retained.is_sorted_by(|a, b| a < b) && past.forks.is_sorted_by(|a, b| a.0 < b.0);
+            let is_fork = |&(start, from): &(u32, Point)| {
                 start <= volume.generation && from.version().generation().0 < start
             };
             if self.format < FORMAT_WITH_SNAPSHOTS
@@ -605,10 +602,10 @@ impl State {
                     .retained
                     .iter()
                     .all(|retained| is_known(retained.version) && retained.size <= volume.size)
-                || !past.branches.iter().all(is_branch)
+                || !past.forks.iter().all(is_fork)
                 || history.views().any(|view| history.path(view).count() > GAPS_MAX)
             {
-                return fail("impossible snapshots or branches");
+                return fail("impossible snapshots or forks");
             }
             for retained in &past.retained {
                 let counted =

@@ -127,7 +127,7 @@ pub struct Volume {
     pub owner: Option<NodeId>,
     /// The replicas of each chunk.
     pub chunks: Chunks,
-    /// Its snapshots, branches and base.
+    /// Its snapshots, forks and base.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub past: Arc<Past>,
     /// What is known about the equality of its replicas.

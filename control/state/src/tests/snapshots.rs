@@ -45,17 +45,17 @@ fn bases_stay_while_a_clone_needs_them_and_go_with_the_last() {
 }
 
 #[test]
-fn a_branch_is_forgotten_only_after_a_sweep_that_began_without_its_views() {
+fn a_fork_is_forgotten_only_after_a_sweep_that_began_without_its_views() {
     let mut fixture = Fixture::new();
     fixture.take("v", "s").unwrap();
     fixture.restore("v", "s", true).unwrap();
-    let branches = |fixture: &Fixture| fixture.state.volumes["v"].past.branches.len();
+    let forks = |fixture: &Fixture| fixture.state.volumes["v"].past.forks.len();
     let early = fixture.state.volumes["v"].past.unswept.unwrap();
     fixture.delete("v", BEFORE_RESTORE);
     fixture.swept("v", early);
-    assert_eq!(branches(&fixture), 1);
+    assert_eq!(forks(&fixture), 1);
     fixture.sweep("v");
-    assert_eq!(branches(&fixture), 0);
+    assert_eq!(forks(&fixture), 0);
 }
 
 #[test]

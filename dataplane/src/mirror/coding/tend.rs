@@ -167,11 +167,11 @@ impl Mirror {
     fn may_have_unshown(&self) -> bool {
         let history = &self.config.history;
         history.unswept.is_some()
-            && (history.is_kept || !history.branches.is_empty())
+            && (history.is_kept || !history.forks.is_empty())
             && !planted::on(Bug::SweptEarly)
     }
 
-    /// Has the sweep wait for these rows. Once the control state forgets a branch, the stripes that it has skipped would show.
+    /// Has the sweep wait for these rows. Once the control state forgets a fork, the stripes that it has skipped would show.
     pub(super) fn sweep_rows(&mut self, group: Group, rows: u64) {
         if self.may_have_unshown() {
             self.coding.groups[group].sweep |= rows;

@@ -36,7 +36,7 @@ impl Mirror {
         if has_new_replicas
             || old.size != new.size
             || old.code.columns != new.code.columns
-            || (before.unswept, &before.branches) != (now.unswept, &now.branches)
+            || (before.unswept, &before.forks) != (now.unswept, &now.forks)
         {
             self.stamping.needed = new.stamp.config;
         }

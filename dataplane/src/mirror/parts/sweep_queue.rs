@@ -73,11 +73,11 @@ impl SweepQueue {
         }
     }
 
-    /// Only a pass that ends before the next deletion lets the history forget a branch, and restores may wait for that.
+    /// Only a pass that ends before the next deletion lets the history forget a fork, and restores may wait for that.
     #[inline]
     pub(crate) fn backlog(&self, history: &History) -> Option<Backlog> {
         self.is_waiting()
-            .then_some(match self.is_overtaken && !history.branches.is_empty() {
+            .then_some(match self.is_overtaken && !history.forks.is_empty() {
                 true => Backlog::UrgentSweep,
                 false => Backlog::Sweep,
             })

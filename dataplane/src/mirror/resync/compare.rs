@@ -101,7 +101,7 @@ impl Mirror {
             resync.verify = true;
             return self.begin_digests(resync_id, out);
         }
-        if self.replace_on_branches(resync_id, out) {
+        if self.replace_on_forks(resync_id, out) {
             return;
         }
         let resync = &self.resyncs[resync_id];

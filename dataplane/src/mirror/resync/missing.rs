@@ -1,8 +1,8 @@
-//! Records that no replica has any more, on branches that skip the one that is known to be missing.
+//! Records that no replica has any more, on forks that skip the one that is known to be missing.
 //!
 //! A link reveals one missing record, and `plan` replaces it with one whose blocks are all lost. Its own link is lost with
 //! it, so further records may be missing up to the next one that has survived. The replacement hides older data from the
-//! views that show it. Every branch that skips it and starts below the survivor needs a replacement of its own.
+//! views that show it. Every fork that skips it and starts below the survivor needs a replacement of its own.
 //!
 //! These come first, one at a time and the newest first: each one ends the gap that shows the need for those above it.
 
@@ -27,17 +27,17 @@ impl Mirror {
         }
     }
 
-    /// Starts the replacements on other branches that the plans need first. Returns whether there are any.
-    pub(super) fn replace_on_branches(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) -> bool {
+    /// Starts the replacements on other forks that the plans need first. Returns whether there are any.
+    pub(super) fn replace_on_forks(&mut self, resync_id: ResyncId, out: &mut Vec<Effect>) -> bool {
         for extent_no in 0..EXTENTS_PER_REGION {
             let resync = &self.resyncs[resync_id];
             if !resync.plans[extent_no].is_missing {
                 continue;
             }
-            let branches = self.config.history.branches.iter().rev();
-            let mut starts = branches
-                .filter(|branch| branch.skips(resync.epoch))
-                .map(|branch| branch.first());
+            let forks = self.config.history.forks.iter().rev();
+            let mut starts = forks
+                .filter(|fork| fork.skips(resync.epoch))
+                .map(|fork| fork.first());
             let Some(epoch) = starts.find(|&start| start < resync.above[extent_no].unwrap_or(HEAD)) else {
                 continue;
             };

@@ -316,7 +316,7 @@ impl Mirror {
         resync.next_epoch = resync.next_epoch.max(others.next);
         let history = &self.config.history;
         // An only record can be abandoned by a restore, or hide a stripe.
-        let needs_all = !history.branches.is_empty() || history.is_kept || history.is_coded;
+        let needs_all = !history.forks.is_empty() || history.is_kept || history.is_coded;
         if resync.probing || others.merge_max == 0 {
             resync.layered |= others.regions & if needs_all { u64::MAX } else { !others.flat };
         }

@@ -111,14 +111,14 @@ impl Mirror {
         self.end_cuts(|cut| cut <= latest);
         let history = &self.config.history;
         let cut = self.cuts.open.last().filter(|_| !planted::on(Bug::CutKeepsEpoch));
-        // A swept volume without snapshots keeps branches only for its stale replicas. They must not keep discards from freeing space.
+        // A swept volume without snapshots keeps forks only for its stale replicas. They must not keep discards from freeing space.
         let floor =
-            match history.retained.is_empty() && history.unswept.is_none() && !history.branches.is_empty() {
+            match history.retained.is_empty() && history.unswept.is_none() && !history.forks.is_empty() {
                 true => Version(history.has_beneath().into()),
                 false => history.floor(),
             };
         self.epoch = floor.max(cut.map_or(Version::ZERO, |cut| Version(cut.0 + 1)));
-        self.view = match !history.is_kept && (history.has_beneath() || !history.branches.is_empty()) {
+        self.view = match !history.is_kept && (history.has_beneath() || !history.forks.is_empty()) {
             true => View::Own(history.epochs(HEAD)),
             false => View::All,
         };

@@ -1,6 +1,6 @@
 //! Encodes and decodes the fields that several kinds of frames have.
 
-use crate::history::{Branch, Epochs};
+use crate::history::{Epochs, Fork};
 use crate::ids::{Generation, Version};
 use crate::replica::{Crcs, ExtentImage, Span, View};
 use crate::wire::frame::{EPOCHS, FrameError, Head, READ_EPOCHS, put, u16_at, u32_at, u64_at};
@@ -39,22 +39,22 @@ pub(super) fn put_view(head: &mut Head, to: &mut Meta, view: &View) -> usize {
     head.flags |= EPOCHS | kind;
     to[..READ_EPOCHS].fill(0);
     put(to, 0, &top.0.to_le_bytes());
-    for (n, branch) in epochs.into_iter().flat_map(Epochs::branches).enumerate() {
-        put(to, 8 + 12 * n, &branch.start.0.to_le_bytes());
-        put(to, 12 + 12 * n, &branch.from.0.to_le_bytes());
+    for (n, fork) in epochs.into_iter().flat_map(Epochs::forks).enumerate() {
+        put(to, 8 + 12 * n, &fork.start.0.to_le_bytes());
+        put(to, 12 + 12 * n, &fork.from.0.to_le_bytes());
     }
     READ_EPOCHS
 }
 
 pub(super) fn view_at(kind: u16, from: &[u8]) -> Result<View, FrameError> {
     let top = Version(u64_at(from, 0));
-    let branches = from[8..].as_chunks::<12>().0.iter().map(|gap| Branch {
+    let forks = from[8..].as_chunks::<12>().0.iter().map(|gap| Fork {
         start: Generation(u32_at(gap, 0)),
         from: Version(u64_at(gap, 4)),
     });
-    let used = branches.take_while(|branch| branch.start.0 != 0);
-    let epochs = Epochs::new(top, used)
-        .filter(|epochs| epochs.branches().all(|branch| branch.start <= Generation::LAST));
+    let used = forks.take_while(|fork| fork.start.0 != 0);
+    let epochs =
+        Epochs::new(top, used).filter(|epochs| epochs.forks().all(|fork| fork.start <= Generation::LAST));
     match (kind, epochs) {
         (0, _) => Ok(View::Epoch(top)),
         (2, Some(epochs)) => Ok(View::Own(epochs)),

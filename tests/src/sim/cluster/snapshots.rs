@@ -142,8 +142,8 @@ impl Cluster {
             self.end_owner(id, true)?;
         }
         (0..self.sites.len()).for_each(|node| self.guest_dies(self.seat(tenant, node)));
-        let branches = &self.record(tenant).past.branches;
-        let from = branches.last().ok_or("a restore has left no branch")?.1.version();
+        let forks = &self.record(tenant).past.forks;
+        let from = forks.last().ok_or("a restore has left no fork")?.1.version();
         self.clock += 1;
         let tenant = &mut self.tenants[tenant];
         tenant.checker = tenant

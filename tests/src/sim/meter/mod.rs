@@ -300,7 +300,7 @@ impl Meter {
             salvage: None,
             id: config.id,
             layer: config.head,
-            epochs: Epochs::new(config.history.latest, []).expect("there is no branch"),
+            epochs: Epochs::new(config.history.latest, []).expect("there is no fork"),
             shown: config.chunks.len() as u32,
             chunks: config.chunks.clone(),
             columns: Default::default(),

@@ -332,12 +332,11 @@ impl World {
         self.check_swept()
     }
 
-    /// Checks that no record of a deleted snapshot is left. A replica that is not in sync keeps its records, and their branches.
+    /// Checks that no record of a deleted snapshot is left. A replica that is not in sync keeps its records, and their forks.
     pub(super) fn check_swept(&mut self) -> Checked {
         let config = self.config();
         let is_in_sync = |slot: &Replica| slot.state == ReplicaState::InSync;
-        let has_branches =
-            !config.history.branches.is_empty() && config.chunks.iter().flatten().all(is_in_sync);
+        let has_forks = !config.history.forks.is_empty() && config.chunks.iter().flatten().all(is_in_sync);
         let mut usage = EpochUsage::new();
         for node in self.nodes.iter().filter(|node| {
             config.chunks.iter().all(|slots| {
@@ -358,7 +357,7 @@ impl World {
             });
         }
         let is_sound = self.profile.damage == Damage::None && !self.profile.has_io_errors();
-        if is_sound && (usage.keys().any(|(_, above)| *above != Version::ZERO) || has_branches) {
+        if is_sound && (usage.keys().any(|(_, above)| *above != Version::ZERO) || has_forks) {
             return Err(format!(
                 "records are left after the last snapshot was swept: {usage:x?}, {:x?}",
                 config.history

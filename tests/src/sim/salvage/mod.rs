@@ -161,7 +161,7 @@ impl Story {
                         version,
                     );
                 }
-                (2, Some((name, _))) if self.volume().past.branches.len() < 4 => {
+                (2, Some((name, _))) if self.volume().past.forks.len() < 4 => {
                     self.views.insert(NAME.into(), self.views[&name].clone());
                     let version = Version::new(Generation(self.volume().generation), 1);
                     self.commit_cut(
@@ -417,7 +417,7 @@ impl Story {
         self.give_up_disks();
         self.rig.until("the volume heals", |rig| {
             let volume = &rig.state.volumes[NAME];
-            volume.is_full() && volume.salvage.uncovered.is_empty() && !volume.salvage.keeps_branches
+            volume.is_full() && volume.salvage.uncovered.is_empty() && !volume.salvage.keeps_forks
         });
         self.rig.replace_owners();
         for (place, content) in self.read_all() {

@@ -2,7 +2,7 @@
 //!
 //! The disks with the newest stamp are *current*. The volume is right if they have every chunk and k columns of every group, and if its
 //! shape has the digest of that stamp. The shape may differ from that of the backup in ways that can be tried out: the volume was
-//! enlarged or deleted, its branches were forgotten, or snapshots that the backup has have gained or lost their clones.
+//! enlarged or deleted, its forks were forgotten, or snapshots that the backup has have gained or lost their clones.
 //!
 //! Disks that only earlier releases have written have no stamps. Of those only missing columns are noticed.
 
@@ -309,7 +309,7 @@ impl State {
                 .shapes(name, backup, &volume)
                 .find(|shape| shape.digest() == newest.digest);
             if let Some(shape) = shape {
-                let (size, branches) = (shape.mib * MIB, shape.branches.to_vec());
+                let (size, forks) = (shape.mib * MIB, shape.forks.to_vec());
                 let cloned = shape.cloned;
                 (is_kept, digest) = (shape.is_kept, Some(newest.digest));
                 volume.size = if size == backup.size.next_multiple_of(MIB) {
@@ -318,7 +318,7 @@ impl State {
                     size
                 };
                 let past = Arc::make_mut(&mut volume.past);
-                past.branches = branches;
+                past.forks = forks;
                 for retained in past
                     .retained
                     .iter_mut()
@@ -341,8 +341,8 @@ impl State {
                 .or((!has_chunks).then_some(Mismatch::Replicas))
                 .or((!has_groups).then_some(Mismatch::Columns));
         }
-        // A copy still has the records of branches that were forgotten since.
-        if keeps_copies && volume.past.branches == backup.past.branches {
+        // A copy still has the records of forks that were forgotten since.
+        if keeps_copies && volume.past.forks == backup.past.forks {
             evidence.keep_old_copies(backup, &mut volume);
         }
         mismatch.take_if(|_| planted::on(Bug::MismatchIgnored));
@@ -386,11 +386,11 @@ impl State {
         for mask in 0..1 << open.len() {
             let mut cloned = needed.clone();
             cloned.extend((0..open.len()).filter(|n| mask >> n & 1 == 1).map(|n| open[n]));
-            for branches in BTreeSet::from([shape.branches, &[]]) {
+            for forks in BTreeSet::from([shape.forks, &[]]) {
                 for is_kept in BTreeSet::from([past.kept, !cloned.is_empty() || past.kept]) {
                     shapes.push(Shape {
                         is_kept,
-                        branches,
+                        forks,
                         cloned: cloned.clone(),
                         ..shape.clone()
                     });

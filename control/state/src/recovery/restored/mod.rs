@@ -51,7 +51,7 @@ pub struct Report {
 pub enum Mismatch {
     /// It was deleted.
     Deleted,
-    /// It has other branches or clones.
+    /// It has other forks or clones.
     History,
     /// No disk has a replica of some chunk that is known to be current.
     Replicas,

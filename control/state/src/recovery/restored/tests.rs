@@ -152,8 +152,8 @@ fn assert_newest_state_knows_later_stamp(steps: &str) {
 #[test]
 fn what_the_stamp_proves_is_adopted() {
     assert_eq!(after("backup grow").volumes["v"].size, 33 << 20);
-    // Later writes may lie in the epochs that the branch skips.
-    assert_eq!(after("take restore backup sweep").volumes["v"].past.branches, []);
+    // Later writes may lie in the epochs that the fork skips.
+    assert_eq!(after("take restore backup sweep").volumes["v"].past.forks, []);
     let state = after("take clone backup delete");
     assert!(state.volumes["#1"].past.kept && !state.is_held("w"));
     let is_doubtful = |steps| after(steps).volumes["v"].past.retained[0].doubtful;
@@ -161,11 +161,11 @@ fn what_the_stamp_proves_is_adopted() {
 }
 
 #[test]
-fn branches_that_were_kept_for_stale_replicas_are_swept_again() {
+fn forks_that_were_kept_for_stale_replicas_are_swept_again() {
     let (_, mut backup) = play("backup take restore delete-snapshot");
     let volume = backup.volume_mut("v").unwrap();
     volume.swept(volume.past.unswept.unwrap(), true);
-    assert!(volume.salvage.keeps_branches && volume.past.unswept.is_none());
+    assert!(volume.salvage.keeps_forks && volume.past.unswept.is_none());
     let (_, newest) = play("backup take restore delete-snapshot grow");
     assert!(
         meet(backup, &[contents(&newest, DISK)]).volumes["v"]

@@ -1,6 +1,6 @@
 //! The fields for snapshots: their bytes are frozen, and they survive a round trip.
 
-use crate::history::{Branch, Epochs, HEAD};
+use crate::history::{Epochs, Fork, HEAD};
 use crate::replica::Crcs;
 use crate::wire::message::*;
 
@@ -108,7 +108,7 @@ fn requests_with_epochs_are_frozen() {
     assert_eq!(encoded(Request::CreateInDoubt(chunk), 0), (1, vec![]));
     let epochs = Epochs::new(
         version,
-        [Branch {
+        [Fork {
             start: Generation(3),
             from: Version(4),
         }],
