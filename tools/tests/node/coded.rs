@@ -1,12 +1,11 @@
 //! Coded volumes and classes of disks on a node by itself.
 //!
-//! `coded.bin` has the directory of a node with disks of format 4, and a stripe of 4+2 that is partly overwritten. The test
-//! `make_the_fixture` makes it.
+//! `coded.bin` has the directory of a node with disks of format 4, and a stripe of 4+2 that is partly overwritten.
 
 use serde_json::Value;
 use unibody_harness::{each, is_coded, stamps, taken, words};
 
-use super::archive::{pack, unpack};
+use super::archive::unpack;
 use super::common::{Node, Place, fill, runs, serve, verify};
 use crate::client::Client;
 
@@ -273,37 +272,6 @@ fn content() -> Vec<u8> {
         .collect()
 }
 
-#[test]
-#[ignore = "changes the fixture"]
-fn make_the_fixture() {
-    let place = Place::new();
-    (0..6).for_each(|n| {
-        _ = runs(&[
-            "disk",
-            "format",
-            &place.str(&format!("{n}.img")),
-            "--size=8M",
-            "--journal=64K",
-        ])
-    });
-    let node = start_fixture(&place);
-    let mut client = Client::connect(&place.path("v.sock"), 1, 256 << 10).unwrap();
-    client.memory(0, 256 << 10).copy_from_slice(&content());
-    client.write(0, 0, 256 << 10, 0);
-    client.finish(1).unwrap();
-    node.wait("it is coded", |status| {
-        status["volumes"][0]["coded"]["on_disks"] == 6 << 16
-    });
-    client.write(4096, 0, 4096, 0);
-    client.finish(1).unwrap();
-    drop(client);
-    assert_eq!(node.terminate(), Some(0));
-    std::fs::write(
-        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/coded.bin"),
-        pack(&place.path("")),
-    )
-    .unwrap();
-}
 
 #[test]
 fn the_first_stripes_are_read_and_decoded() {

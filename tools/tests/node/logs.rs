@@ -1,11 +1,11 @@
 //! The disks of new nodes have a log from the start, and with it a chunk table for many thin volumes.
 //!
 //! `log.bin` has the directory of a node with a disk of format 3. It was killed with records in its log and a carried write in
-//! its journal. The test `make_the_fixture` makes it.
+//! its journal.
 
 use unibody_harness::Plan;
 
-use super::archive::{pack, unpack};
+use super::archive::unpack;
 use super::common::{Node, Place, create_unmirrored, fill, runs, serve, verify};
 
 #[test]
@@ -58,26 +58,6 @@ fn stamps(place: &Place, mode: &str, region: u64, seed: u64) {
     ]);
 }
 
-#[test]
-#[ignore = "changes the fixture"]
-fn make_the_fixture() {
-    let place = Place::new();
-    runs(&[
-        "disk",
-        "format",
-        &place.str("a.img"),
-        "--size",
-        "8M",
-        "--journal",
-        "64K",
-    ]);
-    let node = start_fixture(&place);
-    (1..=60).for_each(|seed| stamps(&place, "--fill", seed % 2, seed));
-    stamps(&place, "--fill", 3, 61);
-    node.kill();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/log.bin");
-    std::fs::write(fixture, pack(&place.path(""))).unwrap();
-}
 
 #[test]
 fn the_first_disk_with_a_log_is_read() {

@@ -1,7 +1,7 @@
 //! Snapshots, restores, clones and images on a node by itself.
 //!
-//! `snapshots.bin` has a node of disk format 2 and control format 12. The test `make_the_fixture` has written it. Never
-//! make it again: a new format gets a file of its own.
+//! `snapshots.bin` has a node of disk format 2 and control format 12.
+//! The four writes of [`PAINTED`] were followed by a snapshot, another one, a restore of the first, and a clone.
 
 use std::path::Path;
 
@@ -364,27 +364,6 @@ fn start_fixture(place: &Place) -> Node {
     node
 }
 
-#[test]
-#[ignore = "it writes the fixture"]
-fn make_the_fixture() {
-    let place = Place::new();
-    let _ = ["a.img", "b.img"].map(|name| place.disk(name, "8M"));
-    let (node, socket, mut model) = (start_fixture(&place), place.str("v.sock"), vec![0; MIB]);
-    node.run(&["volume", "create", "v", "--size", "1M", "--socket", &socket]);
-    for (n, (at, len, byte)) in PAINTED.into_iter().enumerate() {
-        paint(&socket, &mut model, at, len, byte);
-        match n {
-            0 | 1 => drop(node.run(&["snapshot", "create", "v", &format!("s{n}")])),
-            2 => when_unused(&node, &["snapshot", "restore", "v", "s0"]),
-            _ => drop(node.run(&["volume", "clone", "v", "c"])),
-        }
-    }
-    node.kill();
-    // It names sockets in this directory.
-    std::fs::remove_file(place.path("state/places.json")).unwrap();
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/node/snapshots.bin");
-    std::fs::write(fixture, pack(&place.path(""))).unwrap();
-}
 
 #[test]
 fn the_first_disks_with_snapshots_are_read() {

@@ -2,7 +2,7 @@
 
 import { get } from '../api/client';
 import { bytes, count, url, words } from '../format';
-import {  vms as presentVms, volumesByName } from '../state';
+import { vms as presentVms, volumesByName } from '../state';
 import type { Api, Vm, Volume } from '../types';
 import { type Action, call, type Field, job, type Step, type Values } from './action';
 import { allOf, changedText, type Guard, same } from './guards';
@@ -70,7 +70,7 @@ function sameVolumes(vms: Vm[], known: Map<string, Volume>): Guard {
 function deleteWhole(vms: Vm[], volumes: boolean): Step[] {
   const commandOf = (name: string) => ['vm', 'delete', name, volumes && ['--volumes', '--snapshots']];
   const names = namesOf(vms);
-  if (names.length > 1 )
+  if (names.length > 1)
     return [
       { commands: names.map(commandOf), work: { 'each-vm': { vms: names, verb: 'delete', volumes } }, files: [] },
     ];

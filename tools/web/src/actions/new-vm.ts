@@ -3,7 +3,7 @@
 import { stringify } from 'smol-toml';
 import { FULL_VMM } from '../api/vmms';
 import { randomId, url, words } from '../format';
-import {  images, may, networks } from '../state';
+import { images, may, networks } from '../state';
 import type { Spec } from '../types';
 import { type Action, type Choice, type Field, type Files, flag, isVm, job, sizeOf, type Values } from './action';
 import {
@@ -18,7 +18,6 @@ import {
   sourceFields,
   sourceOf,
 } from './parts';
-
 
 const hasImage = (v: Values) => v.kind === 'image';
 const needsLogin = (v: Values) => hasImage(v) && !v.own;
@@ -166,9 +165,9 @@ function specOf(v: Values, isos: unknown[]): Spec {
     free_page_reporting: !v.guest || undefined,
     cdroms: isos.map((_, index) => volume(`.iso${index + 1}`)),
     publish: words(v.publish),
-      cdrom_drive: true,
-      agent: !!(isos.length || v.full || v.guest),
-      generation_id: !!v.guest,
+    cdrom_drive: true,
+    agent: !!(isos.length || v.full || v.guest),
+    generation_id: !!v.guest,
     boot: {
       ...(v.uefi && { uefi: true, variables: volume('.uefi') }),
       secure: !!v.secure || undefined,

@@ -30,7 +30,7 @@ function each(
     background: !!work,
     plan(v): Step | Step[] {
       const steps = all.flatMap((vm) => one(vm).plan(v, {}));
-      return work 
+      return work
         ? { commands: steps.flatMap((step) => step.commands), work: { 'each-vm': { vms, ...work(v) } }, files: [] }
         : steps;
     },

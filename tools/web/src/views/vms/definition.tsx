@@ -237,7 +237,7 @@ const linksOf = (spec: Spec) => String(spec.networks?.map((nic) => nic.network ?
 /** A guest that sets its network only at its first boot has to repeat that. */
 function followNetwork(old: Spec, changed: Spec, instance: string) {
   const { cloud_init } = changed;
-  if (!cloud_init || cloud_init.update_network ) return;
+  if (!cloud_init || cloud_init.update_network) return;
   if (isStatic(old)) changed.cloud_init = { ...cloud_init, update_network: true };
   else if (isStatic(changed) || linksOf(old) !== linksOf(changed))
     changed.cloud_init = { ...cloud_init, update_network: true, instance };
