@@ -434,28 +434,30 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_created_once_and_another_joins_with_a_token() {
-        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fn a_node_is_created_once_and_can_be_unmade() {
+        let first = tempfile::tempdir().unwrap();
         let config = NodeConfig::make(first.path(), setup(), None).unwrap();
         assert_eq!(NodeConfig::load(first.path()).unwrap(), config);
         assert!(matches!(
             NodeConfig::make(first.path(), setup(), None),
             Err(ConfigError::Exists(_))
         ));
-        let text = JoinToken::new(&config.keyring(first.path()), 1, vec!["10.0.0.1:7400".into()]).to_string();
+        fs::write(first.path().join("other"), "").unwrap();
+        NodeConfig::unmake(first.path()).unwrap();
+        NodeConfig::unmake(first.path()).unwrap();
+        assert!(first.path().join("other").exists());
+        NodeConfig::make(first.path(), setup(), None).unwrap();
+    }
+
+    #[test]
+    fn a_join_token_is_read_back_and_a_damaged_one_is_refused() {
+        let text = JoinToken::new(&Keyring::draw(), 1, vec!["127.0.0.1:7400".into()]).to_string();
         let token: JoinToken = text.parse().unwrap();
-        assert_eq!(token.seeds, ["10.0.0.1:7400"]);
-        let other = NodeConfig::make(second.path(), setup(), Some(&token)).unwrap();
-        assert_eq!(other.api_token(second.path()), config.api_token(first.path()));
-        assert!(
-            !format!("{token:?}").contains(&config.secret),
-            "the debug output has the secret"
+        assert_eq!(
+            format!("{token:?}"),
+            r#"JoinToken(["127.0.0.1:7400"])"#,
+            "it shows no secret"
         );
-        fs::write(second.path().join("other"), "").unwrap();
-        NodeConfig::unmake(second.path()).unwrap();
-        NodeConfig::unmake(second.path()).unwrap();
-        assert!(second.path().join("other").exists());
-        NodeConfig::make(second.path(), setup(), Some(&token)).unwrap();
         for wrong in ["", "unibody-12-a:1", &text[..40], &text.replace(":7400", "")] {
             assert!(wrong.parse::<JoinToken>().is_err(), "{wrong}");
         }

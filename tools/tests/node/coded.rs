@@ -272,7 +272,6 @@ fn content() -> Vec<u8> {
         .collect()
 }
 
-
 #[test]
 fn the_first_stripes_are_read_and_decoded() {
     let place = Place::new();

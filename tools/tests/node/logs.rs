@@ -58,7 +58,6 @@ fn stamps(place: &Place, mode: &str, region: u64, seed: u64) {
     ]);
 }
 
-
 #[test]
 fn the_first_disk_with_a_log_is_read() {
     let place = Place::new();

@@ -307,7 +307,11 @@ fn the_first_manual_is_still_right_for_a_cluster() {
         .unwrap();
     let metrics = metrics.body_mut().read_to_string().unwrap();
     // `volume_heal_seconds` is served only while something is being healed.
-    for name in ["cluster_usable_bytes", "disk_device_busy_us", "disk_device_ios"] {
+    for name in [
+        "cluster_usable_bytes",
+        "disk_device_busy_seconds_total",
+        "disk_device_ios_total",
+    ] {
         assert!(
             metrics.contains(&format!("# TYPE unibody_{name} ")),
             "{name}: {metrics}"

@@ -364,7 +364,6 @@ fn start_fixture(place: &Place) -> Node {
     node
 }
 
-
 #[test]
 fn the_first_disks_with_snapshots_are_read() {
     if let Err(why) = fake_clock(FIXTURE_CLOCK) {

@@ -5,25 +5,32 @@
 use std::fs;
 use std::process::Command;
 
+use rustix::thread::UnshareFlags;
+use serde_json::Value;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Node, Plan, bench, each, stdout, wait, words};
+use unibody_harness::{Cluster, Node, Plan, bench, each, skip, stdout, wait, words};
 use unibody_state::FORMAT;
 
 const ALL: [usize; 3] = [1, 2, 3];
 
-/// Unpacks a fixture onto three machines with the addresses that it knows.
+/// Where the nodes of a fixture had their files.
+const DIR: &str = "/run/unibody-fixture";
+
+/// Unpacks a fixture onto three machines with the addresses and paths that it knows.
 fn unpack(release: &str) -> Option<Cluster> {
+    // SAFETY: this gives the thread its own mounts, and leaves its descriptors alone.
+    if unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS) }.is_err() {
+        skip("it needs root");
+        return None;
+    }
+    stdout(Command::new("mount").args(["--make-rprivate", "/"]));
     let cluster = Plan::on(Net::new(3)?).stopped(3);
     let fixture = format!(
         "{}/tests/cluster/upgrade/{release}.tar.xz",
         env!("CARGO_MANIFEST_DIR")
     );
     stdout(Command::new("tar").args(["-xf", &fixture, "-C", &cluster.str("")]));
-    for node in ALL {
-        let file = cluster.home(node) + "/node.json";
-        let config = fs::read_to_string(&file).unwrap();
-        fs::write(file, config.replace("/mnt/", &cluster.str(""))).unwrap();
-    }
+    stdout(Command::new("mount").args(["--mkdir", "--bind", &cluster.str(""), DIR]));
     Some(cluster)
 }
 
@@ -91,25 +98,18 @@ fn open(cluster: &mut Cluster, nodes: &[usize]) {
     });
 }
 
-fn check_standalone_node(cluster: &Cluster) {
-    let path = |name: &str| cluster.str(&format!("alone/{name}"));
-    let node = Node::start(&[
-        "--state",
-        &path("state"),
-        "--disk",
-        &path("a.img"),
-        "--disk",
-        &path("b.img"),
-    ]);
-    node.run(&["volume", "attach", "v", "--socket", &path("v.sock")]);
-    verify(&path("v.sock"), "1", "16K");
+fn check_standalone_node() {
+    let flags = format!("--state {DIR}/alone/state --disk {DIR}/alone/a.img --disk {DIR}/alone/b.img");
+    let node = Node::start(&words(&flags));
+    node.wait_until_healthy();
+    verify(&format!("{DIR}/v.sock"), "1", "16K");
 }
 
 fn with_all_nodes(release: &str) {
     let Some(mut cluster) = unpack(release) else {
         return;
     };
-    check_standalone_node(&cluster);
+    check_standalone_node();
     open(&mut cluster, &ALL);
     cluster.wait_whole(1);
     check_contents(&cluster);
@@ -142,13 +142,10 @@ fn without_a_node(release: &str) {
         cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", "n2"));
         cluster.launch(3);
     }
-    wait("the two nodes serve", || {
+    wait("the two nodes have all volumes", || {
         let status = cluster.try_status(1)?;
-        (each(&status["disks"])
-            .filter(|disk| disk["state"] == "online")
-            .count()
-            >= 2)
-            .then_some(())
+        let is_served = |volume: &Value| matches!(volume["owner"].as_str(), Some("n1" | "n3"));
+        each(&status["volumes"]).all(is_served).then_some(())
     });
     check_contents(&cluster);
     open(&mut cluster, &[2]);
@@ -160,7 +157,12 @@ fn rescued(release: &str) {
         return;
     };
     cluster.lose(&ALL);
-    cluster.rescue_all(&cluster.str("key"));
+    let (key, encrypted) = (cluster.str("key"), format!("{DIR}/e3.img,class=secret"));
+    cluster.rescue(&[
+        (1, &["--key", &key, "--yes"]),
+        (2, &["--key", &key]),
+        (3, &["--key", &key, "--disk", &encrypted]),
+    ]);
     cluster.come_back(&ALL);
     check_contents(&cluster);
 }

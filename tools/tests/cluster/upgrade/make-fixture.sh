@@ -8,11 +8,13 @@
 set -euo pipefail
 [ $$ = 1 ] || exec unshare --mount --net --pid --fork --mount-proc "$0" "$@"
 program=$(realpath "$1") minor=$2 fixture=$(realpath "$3") later=${4:+$(realpath "$4")}
-mount -t tmpfs tmpfs /mnt
-cd /mnt
+# The nodes store this path, so the test mounts the fixture there too.
+dir=/run/unibody-fixture
+mount --mkdir -t tmpfs tmpfs $dir
+cd $dir
 ip link set lo up
 for n in 1 2 3 4; do ip address add 10.77.0.$n/32 dev lo; done
-export UNIBODY_NODE=/mnt/n1
+export UNIBODY_NODE=$dir/n1
 
 u() { "$program" "$@"; }
 since() { [ "$minor" -ge "$1" ]; }
@@ -58,28 +60,28 @@ define() {
 node() {
     local n=$1
     shift
-    u disk format "/mnt/d$n.img" --size 128M --journal 256K
-    start "n$n" node "$@" --dir "/mnt/n$n" --name "n$n" --listen "10.77.0.$n:7400" --disk "/mnt/d$n.img" --cores 0 --memory 1G
+    u disk format "$dir/d$n.img" --size 128M --journal 256K
+    start "n$n" node "$@" --dir "$dir/n$n" --name "n$n" --listen "10.77.0.$n:7400" --disk "$dir/d$n.img" --cores 0 --memory 1G
 }
 
 standalone_node() {
     mkdir alone
-    for disk in a b; do u disk format "/mnt/alone/$disk.img" --size 16M --journal 64K; done
-    start alone serve --cores 0 --state /mnt/alone/state --disk /mnt/alone/a.img --disk /mnt/alone/b.img
-    env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket /mnt/v.sock --control alone/state/control.sock
-    fill /mnt/v.sock 1
+    for disk in a b; do u disk format "$dir/alone/$disk.img" --size 16M --journal 64K; done
+    start alone serve --cores 0 --state $dir/alone/state --disk $dir/alone/a.img --disk $dir/alone/b.img
+    env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket $dir/v.sock --control alone/state/control.sock
+    fill $dir/v.sock 1
     disown "$(cat alone.pid)"
     kill -9 "$(cat alone.pid)"
 }
 
 # Another cluster backs up the VM that the first one follows as a standby.
 other_site() {
-    local UNIBODY_NODE=/mnt/n4 on=n4
+    local UNIBODY_NODE=$dir/n4 on=n4
     node 4 init
     retry says '"state":"online"'
     volume far 10 1
     define far
-    retry u backup run far --to /mnt/repository --password-file password
+    retry u backup run far --to $dir/repository --password-file password
     disown "$(cat n4.pid)"
     kill -9 "$(cat n4.pid)"
     rm -r n4 d4.img
@@ -96,7 +98,7 @@ volume busy 2 3
 expect volume busy 2
 if since 2; then
     echo secret >password
-    u backup run web --to /mnt/repository --password-file password
+    u backup run web --to $dir/repository --password-file password
     expect backup web 1
     u snapshot take web before
     expect snapshot web 1
@@ -124,14 +126,14 @@ fi
 if since 4; then
     u cluster recovery-key >key
     other_site
-    u standby follow far --from /mnt/repository --password-file password
+    u standby follow far --from $dir/repository --password-file password
     u standby sync far
     expect standby far 10
     u vm create firmware --disk 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --no-cloud-init
     sleep 20
     u vm kill firmware
-    u disk format /mnt/e3.img --size 5M --journal 64K --encrypt
-    u disk add /mnt/e3.img,class=secret --node-dir /mnt/n3
+    u disk format $dir/e3.img --size 5M --journal 64K --encrypt
+    u disk add $dir/e3.img,class=secret --node-dir $dir/n3
     retry u volume create secret --size 1M --mirror 1 --class secret
     fill_volume secret 6
     expect volume secret 6
@@ -142,7 +144,7 @@ if [ -n "$later" ]; then
     for n in 1 2 3; do
         kill "$(cat n$n.pid)"
         wait "$(cat n$n.pid)" || true
-        start "n$n" node run --dir "/mnt/n$n"
+        start "n$n" node run --dir "$dir/n$n"
     done
     retry says '"format":27'
     retry is_whole

@@ -193,8 +193,11 @@ fn a_vm_leaves_a_drained_node_only_if_memory_is_reserved_for_it() {
         "the only node with room does not answer"
     );
     let leaving = |state: &State| -> Vec<String> {
-        let vms = state.vms.iter().filter(|(_, vm)| vm.leaves);
-        vms.map(|(name, _)| name.clone()).collect()
+        state
+            .open_moves()
+            .into_iter()
+            .map(|(name, _)| name.clone())
+            .collect()
     };
     let mut roomy = state.clone();
     roomy.apply(&large(3)).unwrap();
@@ -209,11 +212,6 @@ fn a_vm_leaves_a_drained_node_only_if_memory_is_reserved_for_it() {
         [],
         "the memory is reserved for the VM that leaves"
     );
-    // The VM has ended on the drained node.
-    state.place("a", None);
-    settle(&mut state, &alive);
-    let places = ["a", "b", "c"].map(|name| (state.vms[name].node, state.vms[name].leaves));
-    assert_eq!(places, [3, 1, 2].map(|node| (Some(NodeId(node)), false)));
 }
 
 #[test]

@@ -114,14 +114,18 @@ fn other_guesses_are_said() {
     )
     .1;
     assert!(says(&plan, "vm set erp --cpus") && !says(&changed("vmware.ovf", &[]).1, "--cpus"));
-    let is_guessed = |file| {
+    let is_garbled = |file| {
         let bytes = encoding_rs::WINDOWS_1252
-            .encode(&text(file).replace("倉庫", ""))
+            .encode(
+                &text(file)
+                    .replace("倉庫", "")
+                    .replace(".encoding = \"UTF-8", ".encoding = \"windows-1252"),
+            )
             .0
             .into_owned();
         says(&read(file, &bytes).unwrap().2, "encoding")
     };
-    assert_eq!(["vmware.ovf", "windows.vmx"].map(is_guessed), [true, false]);
+    assert_eq!(["vmware.ovf", "windows.vmx"].map(is_garbled), [true, false]);
 }
 
 #[test]
