@@ -112,7 +112,9 @@ impl Client {
         let code = ErrorCode::unanswered(may_have_changed);
         let advice = match may_have_changed {
             true => "the change may still take effect, so look at `unibody status` before you repeat it",
-            false => "start it with `unibody node run`, or name another one with --api",
+            false => {
+                "start it with `unibody node run`, or name another one with --api. If it runs, its log says what it waits for"
+            }
         };
         let mut answer =
             answer.with_context(|| code.because(format!("no node answers at {}: {advice}", self.address)))?;

@@ -31,6 +31,11 @@ enum Program {
 }
 
 impl Cluster {
+    /// Whether a node has lately answered with a program that is too old for the cluster. Such a node counts as silent.
+    pub fn is_outdated(&self, node: NodeId) -> bool {
+        self.core.peers.is_outdated(node)
+    }
+
     /// Waits until the state has a format in which this node serves. The nodes named in `without` do not hold that up while they are
     /// down. `on_wait` is called after each round in which the node has to wait for others.
     ///

@@ -133,7 +133,7 @@ fn a_read_only_volume_refuses_writes_and_a_discarded_one_is_empty() {
     assert_eq!(node.terminate(), Some(0));
 
     // The load generator sees that the device is read-only, and does not write.
-    let node = start("readonly");
+    let node = start("read-only");
     let refused = fails(&["bench", &socket, "--fill", "--bs", "64K"]);
     assert!(refused.contains("read-only"), "{refused}");
     assert_eq!(node.terminate(), Some(0));

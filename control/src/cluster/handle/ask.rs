@@ -174,6 +174,10 @@ impl ClusterHandle {
     async fn forward<T: Answer>(&self, state: &State, node: NodeId, call: Call) -> Result<T, Problem> {
         let peer = self.peers.get(state, node, self.credentials.get());
         let peer = peer.ok_or_else(|| format!("there is no node {node}"))?;
+        if self.cluster.is_outdated(node) {
+            let name = &state.nodes[&node].name;
+            return Err(format!("node {name} runs a program that is too old for this cluster").into());
+        }
         let changes = !call.only_reads;
         let answer = tokio::task::spawn_blocking(move || peer.send(&call)).await;
         noting(changes, answer.map_err(|error| error.to_string())?)

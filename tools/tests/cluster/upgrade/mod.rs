@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use unibody_harness::guest::small_boot_files;
 use unibody_harness::net::Net;
-use unibody_harness::{Cluster, Plan, Signal, can_run, install, words};
+use unibody_harness::{Cluster, Plan, Signal, can_run, each, install, words};
 use unibody_state::{FORMAT, FORMAT_SERVED};
 use unibody_vmm_adapter::VmmKind;
 
@@ -89,6 +89,7 @@ fn a_node_that_goes_back_too_late_is_named_and_its_volumes_fail_over() {
         status
             .to_string()
             .contains("node n3 runs a program that is too old")
+            && each(&status["nodes"]).any(|node| node["name"] == "n3" && node["alive"] == false)
             && matches!(owner, Some("n1" | "n2"))
     });
     cluster.kill(3);
