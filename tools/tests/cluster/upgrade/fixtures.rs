@@ -16,8 +16,15 @@ const ALL: [usize; 3] = [1, 2, 3];
 /// Where the nodes of a fixture had their files.
 const DIR: &str = "/run/unibody-fixture";
 
+/// What has happened to the machines since the nodes were killed.
+#[derive(PartialEq)]
+enum Machines {
+    KeptRunning,
+    Rebooted,
+}
+
 /// Unpacks a fixture onto three machines with the addresses and paths that it knows.
-fn unpack(release: &str) -> Option<Cluster> {
+fn unpack(release: &str, machines: Machines) -> Option<Cluster> {
     // SAFETY: this gives the thread its own mounts, and leaves its descriptors alone.
     if unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS) }.is_err() {
         skip("it needs root");
@@ -31,6 +38,11 @@ fn unpack(release: &str) -> Option<Cluster> {
     );
     stdout(Command::new("tar").args(["-xf", &fixture, "-C", &cluster.str("")]));
     stdout(Command::new("mount").args(["--mkdir", "--bind", &cluster.str(""), DIR]));
+    let boot = cluster.str("boot_id");
+    if machines == Machines::Rebooted {
+        fs::write(&boot, "11111111-2222-4333-8444-555555555555\n").unwrap();
+    }
+    stdout(Command::new("mount").args(["--bind", &boot, "/proc/sys/kernel/random/boot_id"]));
     Some(cluster)
 }
 
@@ -106,7 +118,7 @@ fn check_standalone_node() {
 }
 
 fn with_all_nodes(release: &str) {
-    let Some(mut cluster) = unpack(release) else {
+    let Some(mut cluster) = unpack(release, Machines::Rebooted) else {
         return;
     };
     check_standalone_node();
@@ -120,48 +132,49 @@ fn with_all_nodes(release: &str) {
     cluster.end();
 }
 
+/// After a reboot of all machines, volumes would wait for the missing node, since it alone might have their last writes.
 fn without_a_node(release: &str) {
-    let Some(mut cluster) = unpack(release) else {
+    let Some(mut cluster) = unpack(release, Machines::KeptRunning) else {
         return;
     };
     cluster.launch(1);
-    cluster.launch(3);
+    cluster.launch(2);
     // The last release has a format in which nodes serve, and keeps it until the lost node is removed.
     if !release.contains("0.5.0") {
         let disks =
-            |cluster: &Cluster| [1, 3].map(|node| blake3::hash(&fs::read(cluster.disk(node)).unwrap()));
+            |cluster: &Cluster| [1, 2].map(|node| blake3::hash(&fs::read(cluster.disk(node)).unwrap()));
         let before = disks(&cluster);
         wait("the node says whom it waits for", || {
             let log = cluster.log(1);
             log.lines()
-                .any(|line| line.contains("--upgrade-without n2") && !line.contains("n3"))
+                .any(|line| line.contains("--upgrade-without n3") && !line.contains("n2"))
                 .then_some(())
         });
         assert_eq!(disks(&cluster), before, "a node that waits has changed its disk");
-        cluster.kill(3);
-        cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", "n2"));
-        cluster.launch(3);
+        cluster.kill(2);
+        cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", "n3"));
+        cluster.launch(2);
     }
     wait("the two nodes have all volumes", || {
         let status = cluster.try_status(1)?;
-        let is_served = |volume: &Value| matches!(volume["owner"].as_str(), Some("n1" | "n3"));
+        let is_served = |volume: &Value| matches!(volume["owner"].as_str(), Some("n1" | "n2"));
         each(&status["volumes"]).all(is_served).then_some(())
     });
     check_contents(&cluster);
-    open(&mut cluster, &[2]);
+    open(&mut cluster, &[3]);
     cluster.wait_whole(1);
 }
 
 fn rescued(release: &str) {
-    let Some(mut cluster) = unpack(release) else {
+    let Some(mut cluster) = unpack(release, Machines::Rebooted) else {
         return;
     };
     cluster.lose(&ALL);
-    let (key, encrypted) = (cluster.str("key"), format!("{DIR}/e3.img,class=secret"));
+    let (key, encrypted) = (cluster.str("key"), format!("{DIR}/e2.img,class=secret"));
     cluster.rescue(&[
         (1, &["--key", &key, "--yes"]),
-        (2, &["--key", &key]),
-        (3, &["--key", &key, "--disk", &encrypted]),
+        (2, &["--key", &key, "--disk", &encrypted]),
+        (3, &["--key", &key]),
     ]);
     cluster.come_back(&ALL);
     check_contents(&cluster);

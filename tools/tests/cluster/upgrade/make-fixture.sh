@@ -126,14 +126,14 @@ fi
 if since 4; then
     u cluster recovery-key >key
     other_site
-    u standby follow far --from $dir/repository --password-file password
+    u standby follow far --mirror 2 --from $dir/repository --password-file password
     u standby sync far
     expect standby far 10
     u vm create firmware --disk 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --no-cloud-init
     sleep 20
     u vm kill firmware
-    u disk format $dir/e3.img --size 5M --journal 64K --encrypt
-    u disk add $dir/e3.img,class=secret --node-dir $dir/n3
+    u disk format $dir/e2.img --size 5M --journal 64K --encrypt
+    u disk add $dir/e2.img,class=secret --node-dir $dir/n2
     retry u volume create secret --size 1M --mirror 1 --class secret
     fill_volume secret 6
     expect volume secret 6
@@ -150,7 +150,7 @@ if [ -n "$later" ]; then
     retry is_whole
 fi
 
-# The nodes die under load, and the log of n3 lacks the last entries.
+# The nodes die under load. The log of n3 lacks the last entries, and its copies may be stale.
 "$program" bench "$(u volume attach busy --on n1)" --rw randwrite --bs 4K --offset 65536 --size 16K --rate 5 --runtime 600 >/dev/null 2>&1 &
 sleep 2
 kill -STOP "$(cat n3.pid)"
@@ -158,5 +158,6 @@ retry u volume create late --size 1M --mirror 1
 disown -a
 kill -9 -1
 sleep 1
+cat /proc/sys/kernel/random/boot_id >boot_id
 rm -rf n?/vms n?/volumes ./*.pid ./*.out ./*.log error vm.toml full.raw
 tar --create --sparse --sort=name --warning=no-file-ignored . | xz -9e >"$fixture"
