@@ -50,8 +50,19 @@ pub(crate) fn path(kind: &str, name: &str, rest: &str) -> String {
     format!("/v1/{kind}/{}{rest}", segment(name))
 }
 
+fn is_loopback(address: &str) -> bool {
+    let address = address.trim_end_matches('/');
+    let is_named = address
+        .rsplit_once(':')
+        .is_some_and(|(host, _)| host == "localhost");
+    is_named
+        || address
+            .parse()
+            .is_ok_and(|address: std::net::SocketAddr| address.ip().is_loopback())
+}
+
 impl Client {
-    /// The client for `HOST:PORT`. It uses TLS, unless the address begins with `http://`.
+    /// The client for `HOST:PORT`. It uses TLS, unless the address begins with `http://` and names this machine.
     pub fn new(address: &str, token: &str) -> Self {
         Client::with(address, Credentials::new(token))
     }
@@ -59,8 +70,8 @@ impl Client {
     /// The same with credentials.
     pub fn with(given: &str, credentials: Credentials) -> Self {
         let (security, address) = match given.split_once("://") {
-            Some(("https", address)) => (Security::Tls, address),
-            Some(("http", address)) => (Security::Plain, address),
+            Some(("http", address)) if is_loopback(address) => (Security::Plain, address),
+            Some(("http" | "https", address)) => (Security::Tls, address),
             _ => (Security::Tls, given),
         };
         Client {
@@ -547,5 +558,25 @@ mod tests {
         assert!(node("/c").unwrap_err().to_string().contains("--on"));
         assert!(node("/d").is_err());
         assert_eq!(node_for(status.clone(), &LocalRequest::Vmms).unwrap(), "n1");
+    }
+
+    #[test]
+    fn a_token_leaves_this_machine_only_over_tls() {
+        let is_plain = |address| Client::new(address, "token").security == Security::Plain;
+        assert!(
+            ["http://localhost:1", "http://127.0.0.1:1/", "http://[::1]:1"]
+                .into_iter()
+                .all(is_plain)
+        );
+        assert!(
+            ![
+                "http://192.0.2.1:1",
+                "http://localhost.example:1",
+                "localhost:1",
+                "https://localhost:1"
+            ]
+            .into_iter()
+            .any(is_plain)
+        );
     }
 }
