@@ -34,7 +34,14 @@ pub(crate) struct LogArgs {
     /// What to log: error, warn, info, debug or trace, also by module, as in `info,unibody_control::raft=debug`. Each
     /// line then ends with its level, module and fields [default: info, without them].
     #[arg(long, value_name = "LEVEL", env = "UNIBODY_LOG", value_parser = parse_filter)]
-    log: Option<Targets>,
+    log: Option<Filter>,
+}
+
+#[derive(Clone, Debug)]
+struct Filter {
+    targets: Targets,
+    /// The user has asked for it, so each line ends with its origin.
+    is_given: bool,
 }
 
 fn default_filter() -> Targets {
@@ -42,7 +49,7 @@ fn default_filter() -> Targets {
 }
 
 /// A level alone is for our own modules. The library's parser would take a mistyped level for the name of a module.
-fn parse_filter(text: &str) -> Result<Targets, String> {
+fn parse_filter(text: &str) -> Result<Filter, String> {
     let mut filter = default_filter();
     // An empty variable counts as one that is not set.
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -55,7 +62,10 @@ fn parse_filter(text: &str) -> Result<Targets, String> {
         })?;
         filter = filter.with_target(module, known);
     }
-    Ok(filter)
+    Ok(Filter {
+        targets: filter,
+        is_given: !text.is_empty(),
+    })
 }
 
 /// A token bucket for one call site and object: the lines still allowed, and the lines suppressed since the last one
@@ -117,9 +127,12 @@ impl<W> Log<W> {
 pub(crate) fn start(args: &LogArgs) {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stderr = std::io::stderr().as_fd().try_clone_to_owned().map(File::from);
-    let filter = args.log.clone().unwrap_or_else(default_filter);
+    let filter = args
+        .log
+        .clone()
+        .map_or_else(default_filter, |filter| filter.targets);
     let log = Log {
-        detailed: filter != default_filter(),
+        detailed: args.log.as_ref().is_some_and(|filter| filter.is_given),
         prioritized: stderr.is_ok_and(|stderr| is_stream(&stream, &stderr)),
         allowances: Mutex::default(),
         output: |line: &str| {
@@ -212,14 +225,17 @@ mod tests {
     fn logged(filter: Option<&str>, prioritized: bool, work: impl FnOnce()) -> String {
         let lines = Arc::new(Mutex::new(String::new()));
         let output = Arc::clone(&lines);
+        let filter = parse_filter(filter.unwrap_or_default()).unwrap();
         let log = Log {
-            detailed: filter.is_some(),
+            detailed: filter.is_given,
             prioritized,
             allowances: Mutex::default(),
             output: move |line: &str| output.lock().unwrap().push_str(line),
         };
-        let filter = parse_filter(filter.unwrap_or_default()).unwrap();
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter).with(log), work);
+        tracing::subscriber::with_default(
+            tracing_subscriber::registry().with(filter.targets).with(log),
+            work,
+        );
         std::mem::take(&mut *lines.lock().unwrap())
     }
 
@@ -243,7 +259,10 @@ mod tests {
             all.starts_with("unibody: disk d0 is gone [error unibody::daemon::log::tests disk=d0]\n"),
             "{all}"
         );
-        assert_eq!(parse_filter(""), Ok(default_filter()));
+        assert_eq!(
+            parse_filter("").map(|filter| filter.targets),
+            Ok(default_filter())
+        );
         for wrong in ["wrn", "info,unibody_control=much", "unibody_control="] {
             let error = parse_filter(wrong).unwrap_err();
             assert!(error.contains("use error, warn"), "{error}");
