@@ -26,8 +26,8 @@ enum Program {
     /// It supports the formats up to this one.
     Upgraded(u32),
     Old,
-    /// The node does not answer.
-    Unknown,
+    /// The node cannot be reached, for this reason.
+    Unknown(String),
 }
 
 impl Cluster {
@@ -46,6 +46,9 @@ impl Cluster {
         if state.format >= FORMAT_SERVED {
             return Ok(());
         }
+        // The names may come from a file of variables, with spaces or an empty value.
+        let without = without.iter().map(|name| name.trim().to_owned());
+        let without = &Vec::from_iter(without.filter(|name| !name.is_empty()));
         let names = Vec::from_iter(state.nodes.values().map(|node| &*node.name));
         if let Some(unknown) = without.iter().find(|name| !names.contains(&name.as_str())) {
             return Err(ClusterError::NoSuchNode(unknown.clone(), names.join(", ")));
@@ -97,7 +100,8 @@ impl Core {
         match tokio::time::timeout(TIMEOUT, self.peers.reach(node)).await {
             Ok(Ok((proof, _))) => proof.knows.map_or(Program::Old, Program::Upgraded),
             _ if self.peers.is_outdated(node) => Program::Old,
-            _ => Program::Unknown,
+            Ok(Err(error)) => Program::Unknown(error.to_string()),
+            Err(_) => Program::Unknown("it does not answer".into()),
         }
     }
 
@@ -122,9 +126,9 @@ impl Core {
                 Program::Old => obstacles.push(format!(
                     "{name} runs an older program: stop its VMs, and upgrade it"
                 )),
-                Program::Unknown if without.contains(name) => {}
-                Program::Unknown => obstacles.push(format!(
-                    "{name} does not answer: if it is lost, start this node with `--upgrade-without {name}`"
+                Program::Unknown(_) if without.contains(name) => {}
+                Program::Unknown(why) => obstacles.push(format!(
+                    "{name} cannot be reached ({why}): if it is lost, start this node with `--upgrade-without {name}`"
                 )),
             }
         }

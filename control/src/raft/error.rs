@@ -59,7 +59,7 @@ pub enum ClusterError {
     NoSuchNode(String, String),
     /// A new node has joined a cluster in which it does not serve.
     #[error(
-        "this node has joined, but the cluster runs a release before 0.5.0: upgrade the cluster, and start this node with `unibody node run`"
+        "this node has joined, but the cluster runs a release before 0.5.0: remove this node there with `unibody node remove NAME --force`, upgrade the cluster, and join again with an empty directory"
     )]
     NotUpgraded,
     /// The node is not a member yet, and keeps trying.

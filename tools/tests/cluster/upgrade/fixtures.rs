@@ -152,7 +152,7 @@ fn without_a_node(release: &str) {
         });
         assert_eq!(disks(&cluster), before, "a node that waits has changed its disk");
         cluster.kill(2);
-        cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", "n3"));
+        cluster.environment.push(("UNIBODY_UPGRADE_WITHOUT", " n3,"));
         cluster.launch(2);
     }
     wait("the two nodes have all volumes", || {
