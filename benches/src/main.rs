@@ -88,7 +88,7 @@ const fn row(
     }
 }
 
-use Contender::{Fio, FioBesideLoop, Qsd, QsdNull, Spdk, Unibody, UnibodyFile, UnibodySpdk};
+use Contender::{Fio, FioBesideLoop, Qsd, QsdNull, Spdk, Unibody, UnibodyFile};
 use Measure::{Bandwidth, Iops, Latency};
 
 const NULL: (Contender, Contender) = (Unibody(&["null:1G"]), QsdNull);
@@ -193,20 +193,6 @@ fn spdk_rows() -> Vec<Row> {
         ("SPDK: mem", memory, both, "4K", small),
         ("SPDK: mem x 2 copies", mirror, &["randwrite"], "4K", small),
         ("SPDK: mem", memory, &["read", "write"], "128K", &["32"]),
-        (
-            "SPDK as a back end: O_DIRECT file",
-            (UnibodySpdk, DISK.0),
-            both,
-            "4K",
-            &["32"],
-        ),
-        (
-            "SPDK as a back end: beside SPDK alone",
-            (UnibodySpdk, Spdk(Bdev::File)),
-            both,
-            "4K",
-            &["32"],
-        ),
     ];
     let mut rows = Vec::new();
     for (what, contenders, patterns, bs, depths) in kinds {
@@ -280,8 +266,7 @@ fn generate(mut command: Command, sockets: &[PathBuf], more: &[&str]) -> Result<
 
 /// Runs Unibody and its peer once. Returns their figures.
 fn run_pair(args: &Args, row: &Row) -> Result<[f64; 2]> {
-    // Two programs with SPDK cannot share the huge pages and the disk file.
-    if matches!((&row.ours, &row.peer), (Unibody(_), Spdk(_))) {
+    if let Spdk(_) = row.peer {
         let start = |contender: &Contender| servers::start(args, contender).context(contender.name());
         let servers = [start(&row.ours)?, start(&row.peer)?];
         return slices::measure(args, row, servers);
@@ -302,9 +287,6 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         return row.measure.read_from(&report, row.rw);
     }
     let server = servers::start(args, contender)?;
-    if let Spdk(_) = row.peer {
-        return slices::measure(args, row, [server]).map(|[iops]| iops);
-    }
     let sockets = [server.socket.clone()];
     load(args, &sockets, &["--fill", "--bs", "128K", "--size", "512M"])?;
     let flags = [
@@ -320,7 +302,7 @@ fn run_once(args: &Args, row: &Row, contender: &Contender) -> Result<f64> {
         &seconds,
     ];
     let report = match contender {
-        UnibodyFile(Place::Disk) | UnibodySpdk => load_at_low_priority(args, &sockets, &flags)?,
+        UnibodyFile(Place::Disk) => load_at_low_priority(args, &sockets, &flags)?,
         _ => load(args, &sockets, &flags)?,
     };
     row.measure.read_from(&report, row.rw)

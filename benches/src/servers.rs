@@ -27,8 +27,6 @@ pub(crate) enum Contender {
     Unibody(&'static [&'static str]),
     /// `unibody serve` with one formatted disk file.
     UnibodyFile(Place),
-    /// The same on the disk, through SPDK's uring bdev. The program has to be built with SPDK.
-    UnibodySpdk,
     /// SPDK's own target.
     Spdk(Bdev),
     /// qemu-storage-daemon without a disk.
@@ -45,7 +43,6 @@ impl Contender {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Contender::Unibody(_) | Contender::UnibodyFile(_) => "unibody",
-            Contender::UnibodySpdk => "unibody on a bdev",
             Contender::Spdk(_) => "SPDK",
             Contender::QsdNull => "qemu-storage-daemon null-co",
             Contender::Qsd => "qemu-storage-daemon tmpfs",
@@ -107,19 +104,8 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             flags.extend(["--volume".into(), volume(disks.len())]);
             unibody(args, &flags, socket, Vec::new())
         }
-        Contender::Spdk(bdev) => {
-            let disk = file(args, Place::Disk, "disk");
-            if bdev == Bdev::File {
-                fill_file(&disk)?;
-            }
-            spdk::start(bdev, &socket.with_extension("spdk"), &disk)
-        }
-        Contender::UnibodyFile(_) | Contender::UnibodySpdk => {
-            let place = if let Contender::UnibodyFile(place) = *contender {
-                place
-            } else {
-                Place::Disk
-            };
+        Contender::Spdk(bdev) => spdk::start(bdev, &socket.with_extension("spdk")),
+        Contender::UnibodyFile(place) => {
             let (disk, state) = (file(args, place, "disk"), file(args, Place::Tmpfs, "state"));
             // The peer's file is filled, too. Formatting then frees the space. Filling the range allocates it again before the
             // measurement. Only the first pass through the journal allocates space during the measurement.
@@ -127,24 +113,12 @@ pub(crate) fn start(args: &Args, contender: &Contender) -> Result<Server> {
             run(Command::new(&args.unibody)
                 .args(["disk", "format", "--force"])
                 .arg(&disk))?;
-            let mut flags: Vec<String> = vec![
-                "--state".into(),
-                state.display().to_string(),
-                "--volume".into(),
-                volume(1),
+            let flags = [
+                format!("--state={}", state.display()),
+                format!("--volume={}", volume(1)),
+                format!("--disk={}", disk.display()),
             ];
-            let config = file(args, Place::Tmpfs, "spdk.json");
-            if *contender == Contender::UnibodySpdk {
-                std::fs::write(&config, spdk::config(&[spdk::on_file(&disk)], &[]))?;
-                flags.extend([
-                    "--disk=spdk:bdev=b".into(),
-                    "--spdk-durable=b".into(),
-                    format!("--spdk-config={}", config.display()),
-                ]);
-            } else {
-                flags.push(format!("--disk={}", disk.display()));
-            }
-            unibody(args, &flags, socket, vec![disk, state, config])
+            unibody(args, &flags, socket, vec![disk, state])
         }
         Contender::QsdNull | Contender::Qsd => qsd(args, *contender == Contender::QsdNull, socket),
         Contender::Fio(_) | Contender::FioBesideLoop => bail!("fio runs without a server"),

@@ -1,4 +1,4 @@
-//! SPDK as a peer: its vhost-user-blk target on bdevs in memory or on a file. `SPDK_TARGET` is the path of its `spdk_tgt` or `vhost`.
+//! SPDK as a peer: its vhost-user-blk target on bdevs in memory. `SPDK_TARGET` is the path of its `spdk_tgt` or `vhost`.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -16,8 +16,6 @@ pub(crate) enum Bdev {
     Memory,
     /// Two in memory, as RAID 1.
     Mirror,
-    /// Its uring bdev on a file.
-    File,
 }
 
 pub(crate) fn program() -> Option<OsString> {
@@ -25,7 +23,7 @@ pub(crate) fn program() -> Option<OsString> {
 }
 
 /// A configuration with these bdevs.
-pub(crate) fn config(bdevs: &[Value], vhost: &[Value]) -> String {
+fn config(bdevs: &[Value], vhost: &[Value]) -> String {
     json!({ "subsystems": [{ "subsystem": "bdev", "config": bdevs }, { "subsystem": "vhost_blk", "config": vhost }] }).to_string()
 }
 
@@ -33,16 +31,8 @@ fn call(method: &str, params: Value) -> Value {
     json!({ "method": method, "params": params })
 }
 
-/// The call that makes the bdev `b` on a file.
-pub(crate) fn on_file(file: &Path) -> Value {
-    call(
-        "bdev_uring_create",
-        json!({ "name": "b", "filename": file, "block_size": 4096 }),
-    )
-}
-
-/// Starts the target on core 0. Its memory is in huge pages if there are enough. `file` is for [`Bdev::File`].
-pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
+/// Starts the target on core 0. Its memory is in huge pages if there are enough.
+pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
     std::fs::create_dir_all(dir)?;
     let create = |kind: &str, name: &str| {
         let params = json!({ "name": name, "block_size": 4096, "num_blocks": (528 << 20) / 4096 });
@@ -51,7 +41,6 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
     let bdevs = match bdev {
         Bdev::Null => vec![create("null", "b")],
         Bdev::Memory => vec![create("malloc", "b")],
-        Bdev::File => vec![on_file(&std::path::absolute(file)?)],
         Bdev::Mirror => {
             let raid = json!({ "name": "b", "raid_level": "raid1", "base_bdevs": ["l", "r"] });
             vec![
@@ -94,5 +83,5 @@ pub(crate) fn start(bdev: Bdev, dir: &Path, file: &Path) -> Result<Server> {
         .stderr(Stdio::null())
         .spawn()
         .context(NO_SETPRIV)?;
-    Server::at(child, dir.join("socket"), vec![dir.into(), file.into()])
+    Server::at(child, dir.join("socket"), vec![dir.into()])
 }

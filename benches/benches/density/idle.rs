@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use unibody_harness::figures::{cpu_seconds, threads};
 
-use crate::site::{Bench, Site, name, row, spread, until};
+use crate::site::{Bench, Site, name, row, spread};
 
 /// The percent of a core that these nodes take on average, in each run.
 fn percent(bench: &Bench, site: &Site, nodes: &[usize]) -> Vec<f64> {
@@ -85,22 +85,5 @@ pub(crate) fn nodes(bench: &Bench) {
     spread(
         &format!("an idle node among {}, % of a core", nodes.len()),
         percent(bench, &site, &nodes),
-    );
-}
-
-pub(crate) fn leader(bench: &Bench) {
-    let (mut site, count) = (Site::start(3), bench.size(10_000, 20));
-    site.create_volumes(count);
-    let leader = site.cluster.leader(1).unwrap();
-    let victim = if leader == 3 { 2 } else { 3 };
-    site.cluster.kill(victim);
-    until("the other nodes serve all volumes", || {
-        std::thread::sleep(Duration::from_secs(bench.size(3, 0)));
-        let status = site.api.status().unwrap();
-        status.volumes.iter().all(|one| one.volume.socket.is_some())
-    });
-    spread(
-        &format!("the leader with {count} volumes and a dead node, % of a core"),
-        percent(bench, &site, &[leader]),
     );
 }

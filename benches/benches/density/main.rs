@@ -1,7 +1,7 @@
 //! Measures nodes that are crowded with running VMs. `benches/README.md` says what the figures mean.
 //!
 //! * `--only start`: many VMs start on three nodes, beside a script; `--only failover`: those of a lost node run again
-//! * `--only idle`: what idle nodes cost, with and without VMs; `--only leader`: a leader with many volumes and a dead node
+//! * `--only idle`: what idle nodes cost, with and without VMs
 //! * `--only overload`: guests that want 20 times the cores; `--only neighbour`: a volume while a large VM stops or moves
 //!
 //! `--vms N` sets the number for `start` (default 1,000, or what the memory holds), and `--runs N` that of the runs (default 3).
@@ -25,7 +25,6 @@ fn main() {
         ("start", starts::start as fn(&Bench)),
         ("failover", starts::failover),
         ("idle", idle::nodes),
-        ("leader", idle::leader),
         ("overload", overload::measure),
         ("neighbour", neighbour::measure),
     ];

@@ -39,7 +39,7 @@ fn creator(nodes: &Cluster) -> impl Fn(Value) + use<> {
     }
 }
 
-pub(crate) fn create_all(nodes: &Cluster, volumes: usize) {
+fn create_all(nodes: &Cluster, volumes: usize) {
     let next = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for create in (0..CREATORS).map(|_| creator(nodes)) {
@@ -57,7 +57,7 @@ pub(crate) fn create_all(nodes: &Cluster, volumes: usize) {
 }
 
 /// The sockets in a node's directory.
-pub(crate) fn served(home: &str) -> BTreeSet<String> {
+fn served(home: &str) -> BTreeSet<String> {
     let sockets = fs::read_dir(Path::new(home).join("volumes"))
         .into_iter()
         .flatten();
@@ -65,7 +65,7 @@ pub(crate) fn served(home: &str) -> BTreeSet<String> {
     names.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
-pub(crate) fn wait_served(nodes: &Cluster, which: &[usize], volumes: usize) {
+fn wait_served(nodes: &Cluster, which: &[usize], volumes: usize) {
     let count = || {
         which
             .iter()
@@ -77,8 +77,8 @@ pub(crate) fn wait_served(nodes: &Cluster, which: &[usize], volumes: usize) {
     });
 }
 
-/// Kills the leader if `kill_leader` is set, otherwise a follower.
-pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
+/// Kills the leader, which is the slowest case.
+pub(crate) fn measure(bench: &Bench) {
     let mut nodes = start();
     let homes = [1, 2, 3].map(|node| nodes.home(node));
     let begun = Instant::now();
@@ -89,8 +89,7 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
     );
     wait_served(&nodes, &[1, 2, 3], bench.volumes);
 
-    let leader = wait_within(TIMEOUT, "there is a leader", || nodes.leader(1)) - 1;
-    let victim = if kill_leader { leader } else { (leader + 1) % 3 };
+    let victim = wait_within(TIMEOUT, "there is a leader", || nodes.leader(1)) - 1;
     let survivors = [(victim + 1) % 3, (victim + 2) % 3];
     measure_idle(&[1, 2, 3].map(|node| nodes.process(node)));
     let begun = Instant::now();
@@ -124,8 +123,7 @@ pub(crate) fn measure(bench: &Bench, kill_leader: bool) {
         }
         (back == lost.len()).then_some(())
     });
-    let who = if kill_leader { "the leader" } else { "a follower" };
-    let death = format!("cluster: from the death of {who}");
+    let death = "cluster: from the death of the leader";
     row(
         &format!("{death} to the socket of its first volume"),
         first.unwrap_or_default(),

@@ -1,30 +1,25 @@
 //! Measures real nodes with large volumes and with many volumes. `benches/README.md` says what the figures mean.
 //!
 //! * `--only restart`: the first write to a large volume after a restart
-//! * `--only alone`: many volumes on a node by itself
-//! * `--only follower`, `--only leader`: many volumes in a cluster of three that loses this node
+//! * `--only failover`: many volumes in a cluster of three that loses its leader
 //! * `--only snapshots`: the time of a snapshot; `--only overwrite`: writes after one, beside qcow2; `--only sweep`: latency
 //!   while one is deleted; `--only backup`: backups, beside restic
-//! * `--only pause`: how long a snapshot holds the disks of a VM
 //! * `--only clones`: 100 and 1,000 clones of a VM in a cluster of three
-//! * `--only moves`: a move, beside QEMU's own; `--only upgrade`: the pause of `cluster upgrade`; `--only witness`: its memory
-//! * `--only ledger`: its cost; `--only rescue`: a rescue, beside an ordinary start; `--only standby`: a round and a failover
+//! * `--only moves`: a move, beside QEMU's own; `--only upgrade`: the pause of `cluster upgrade`
+//! * `--only standby`: a round and a failover
 //!
 //! `--volumes N` sets their number (default 10,000). `--quick` takes small sizes, to show that the benchmark works; so
 //! each part is also a test. The environment variable `UNIBODY` can name another program than the release build.
 
-mod alone;
 mod clones;
 mod cluster;
-mod disaster;
 mod guest;
 mod moves;
 mod node;
-mod pause;
 mod restart;
 mod snapshots;
+mod standby;
 mod upgrade;
-mod witness;
 
 use node::Bench;
 use unibody_harness::Place;
@@ -47,21 +42,15 @@ fn main() {
     let mut is_known = false;
     for (name, work) in [
         ("restart", restart::measure as fn(&Bench)),
-        ("alone", alone::measure),
-        ("follower", |bench| cluster::measure(bench, false)),
-        ("leader", |bench| cluster::measure(bench, true)),
+        ("failover", cluster::measure),
         ("snapshots", snapshots::take),
-        ("pause", pause::measure),
         ("overwrite", snapshots::overwrite),
         ("sweep", snapshots::sweep),
         ("backup", snapshots::backup),
         ("clones", clones::measure),
         ("moves", moves::measure),
         ("upgrade", upgrade::measure),
-        ("witness", witness::measure),
-        ("ledger", disaster::ledger),
-        ("rescue", disaster::rescue),
-        ("standby", disaster::standby),
+        ("standby", standby::measure),
     ] {
         if has("--list") && !has("--ignored") {
             println!("{name}: test");
