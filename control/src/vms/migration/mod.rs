@@ -49,11 +49,9 @@ struct Note {
     placement: u32,
     volumes: Vec<NotedVolume>,
     nics: Vec<Link>,
-    /// For each NIC, the addresses to which the source has bound the guest. Older programs send none.
-    #[serde(default)]
+    /// For each NIC, the addresses to which the source has bound the guest.
     bound: Vec<Option<crate::network::Binding>>,
-    /// For each NIC, only the MAC to which the source has bound the guest. Older programs send none.
-    #[serde(default)]
+    /// For each NIC, only the MAC to which the source has bound the guest.
     macs: Vec<Option<unibody_state::Mac>>,
 }
 
