@@ -103,3 +103,29 @@ fn each_shipped_vmm_is_packed_and_the_operators_have_an_empty_directory() {
     assert_eq!(shipped.map(is_executable), [true, false]);
     assert_eq!(fs::read_dir(root.join("etc/unibody/vmms")).unwrap().count(), 0);
 }
+
+#[test]
+fn the_package_is_refused_only_beside_a_running_node_of_an_old_cluster() {
+    let script = include_str!("../../../packaging/debian/preinst");
+    // Without a format in the status, the node does not answer.
+    for (pid, status, program, is_refused) in [
+        ("", "", 23, false),
+        ("0", "", 23, false),
+        ("7", r#"{"format": 23, "disks": [{"format": 5}]}"#, 27, true),
+        ("7", r#"{"format": 27, "disks": [{"format": 5}]}"#, 27, false),
+        ("7", "", 23, true),
+        ("7", "", 27, false),
+    ] {
+        let machine = format!(
+            r#"systemctl() {{ echo {pid}; }}
+            unibody() {{ if [ "$1" = status ]; then echo '{status}'; else echo '{{"control": {program}}}'; fi; }}"#
+        );
+        let ended = Command::new("sh")
+            .args(["-c", &format!("{machine}\n{script}"), "preinst", "upgrade"])
+            .output()
+            .unwrap();
+        let said = String::from_utf8(ended.stderr).unwrap();
+        assert_eq!(!ended.status.success(), is_refused, "{machine}\n{said}");
+        assert_eq!(said.contains("Upgrade all nodes to 0.5.0 first"), is_refused);
+    }
+}
