@@ -16,6 +16,11 @@ use crate::raft::{ClusterError, Start, StoreError};
 #[test]
 fn disks_and_vms_are_left_alone_until_a_majority_confirms_the_state() {
     let mut members = cluster(3);
+    // These members have no agents, which would raise the format of a new cluster.
+    for member in &members {
+        let cluster = member.cluster.as_ref().unwrap();
+        cluster.pass_barrier(&[], || ()).unwrap();
+    }
     for member in &mut members {
         member.cluster.take().unwrap().stop();
     }

@@ -164,11 +164,7 @@ impl Member {
 
 /// Starts a cluster of `count` nodes. All are members when this returns.
 pub(crate) fn cluster(count: usize) -> Vec<Member> {
-    let members = cluster_with(FORMAT, count, &Cuts::default());
-    wait_until("the format is raised", || {
-        members.iter().all(|member| member.state().format == FORMAT)
-    });
-    members
+    cluster_with(FORMAT, count, &Cuts::default())
 }
 
 /// [`cluster`], with programs whose newest format is `format`, and with links that can be cut.
