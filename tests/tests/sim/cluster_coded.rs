@@ -28,6 +28,10 @@ fn seeds() {
 fn regressions() {
     CLUSTER.regressions(&[
         (
+            82,
+            "the model of the reactor granted due resyncs without a limit, until a slow link looked dead",
+        ),
+        (
             1_000_774,
             "a copy since the last checkpoint was opened as a damaged disk, and served old data",
         ),

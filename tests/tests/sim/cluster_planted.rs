@@ -11,7 +11,7 @@ use crate::cluster::CLUSTER;
 /// The planted bugs, the number of seeds, beginning with zero, within which each must be found, and the known seed.
 const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::LateAnswer, 400, 74),
-    (Bug::NewPeerIsOld, 400, 34),
+    (Bug::NewPeerIsOld, 400, 29),
     (Bug::BootReportedOnce, 400, 1),
     (Bug::RevokeEarly, 120, 0),
     (Bug::NewLeaderForgetsLeases, 120, 0),
@@ -22,7 +22,7 @@ const FOUND: &[(Bug, u64, u64)] = &[
     (Bug::LeaseFromAnswer, 1000, 55),
     (Bug::LeaseBeforeApplied, 4000, 71),
     (Bug::UndecidedIsRefused, 2_000, 431),
-    (Bug::AnswerBadBlock, 120, 12),
+    (Bug::AnswerBadBlock, 120, 18),
     (Bug::AckBeforeCommit, 120, 7),
     (Bug::AckAtFirst, 120, 7),
     (Bug::KeepByChecksum, 120, 5),

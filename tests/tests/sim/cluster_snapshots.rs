@@ -69,6 +69,6 @@ fn replay() {
 fn each_planted_bug_is_found() {
     use unibody_dataplane::planted::Bug;
 
-    const FOUND: &[(Bug, u64, u64)] = &[(Bug::OlderHistoryObeyed, 300, 28)];
+    const FOUND: &[(Bug, u64, u64)] = &[(Bug::OlderHistoryObeyed, 300, 38)];
     CLUSTER.finds(FOUND, &[Bug::SNAPSHOTS]);
 }

@@ -15,6 +15,9 @@ use super::owner::{Ending, Owner, Renewal};
 use super::{Answer, Cluster, Event};
 use crate::sim::common::run::{Checked, note};
 
+/// An owner's resyncs at a time, and its largest allowance.
+const SYNC: u16 = 2;
+
 impl Cluster {
     /// Reconciles a node with the committed state.
     pub(super) fn reconcile(&mut self, node: usize) -> Checked {
@@ -133,7 +136,7 @@ impl Cluster {
         let (grant, mut was_due) = (self.profile.base.pace.grant(&mut self.random), false);
         self.mirror(id, |mirror, out| {
             mirror.tick(now_ms, out);
-            was_due = grant.give(mirror, out);
+            was_due = grant.beside(mirror.background_resyncs(), SYNC).give(mirror, out);
         })?;
         if was_due {
             self.count("regions due");
@@ -147,7 +150,7 @@ impl Cluster {
         let limits = Limits {
             ops: base.depth + 1,
             edges: 2,
-            sync: 2,
+            sync: SYNC,
             unstable_bytes: 1 << 20,
             io_timeout_ms: base.io_timeout_ms,
             scrub_ms: base.scrub_ms,

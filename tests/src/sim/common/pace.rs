@@ -78,6 +78,12 @@ impl Pace {
 }
 
 impl Grant {
+    /// Counts the `working` resyncs against the grant and the largest `allowance`, as a reactor does. Otherwise they pile up at a slow link.
+    pub(crate) fn beside(self, working: u16, allowance: u16) -> Grant {
+        let resyncs = self.resyncs.min((RESYNCS + allowance).saturating_sub(working));
+        Grant { resyncs, ..self }
+    }
+
     /// Gives the grant as a reactor does: the resyncs only if regions are due. Returns whether they were given.
     pub(crate) fn give(self, mirror: &mut Mirror, out: &mut Vec<Effect>) -> bool {
         self.allow(mirror, out);
