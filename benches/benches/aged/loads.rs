@@ -131,7 +131,7 @@ impl Contenders<'_> {
         // Without a new snapshot, only the first run of writes would pay for one.
         let mut aged = |site: &Site, series: &str, run: &dyn Fn() -> (f64, f64)| {
             let snapshot = |verb| work.writes.then(|| site.snapshot(verb, 1, "run"));
-            snapshot("take");
+            snapshot("create");
             row.add(series, run);
             snapshot("delete").map(|()| site.nodes.settle());
         };

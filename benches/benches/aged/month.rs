@@ -87,7 +87,7 @@ impl Guest {
                 }
                 site.apply(n, &writes, &discards);
                 if ends_week {
-                    site.snapshot("take", n, &format!("day{day}"));
+                    site.snapshot("create", n, &format!("day{day}"));
                 }
             });
             site.nodes.settle();
