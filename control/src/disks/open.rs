@@ -168,6 +168,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
+        is_stale: known.is_stale,
         upgrade: true,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.

@@ -40,6 +40,8 @@ pub(crate) struct Known {
     pub(crate) recorded: Position,
     /// The position of the older copy that an operator has accepted, if any.
     pub(crate) accepted: Option<Position>,
+    /// That copy is only to be rebuilt.
+    pub(crate) is_stale: bool,
 }
 
 /// What the node knows about each disk.
@@ -80,6 +82,7 @@ impl Saved {
                 salt: record.distrust,
                 recorded: record.position.max(saved.unwrap_or_default()),
                 accepted: record.older,
+                is_stale: state.is_stale_copy(*disk),
             };
             (disk.0, known)
         };

@@ -12,6 +12,10 @@ pub(crate) const CLUSTER: Simulator = Simulator {
 /// Seeds that once found a bug, with a description of it.
 const REGRESSIONS: &[(u64, &str)] = &[
     (
+        1350,
+        "an owner had not heard yet that an older copy was stale, and took discarded data from it",
+    ),
+    (
         464,
         "a stale replica was replaced by one in the failure domain of a replica that was being moved away: three copies stayed in two domains",
     ),

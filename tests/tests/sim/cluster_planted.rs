@@ -61,6 +61,7 @@ fn refuses_an_older_copy_after_a_late_report() -> bool {
             cache_bytes: 32 << 10,
             recorded,
             accepted: None,
+            is_stale: false,
             upgrade: false,
         };
         Store::open(disk, &options)

@@ -104,6 +104,19 @@ impl State {
         }
     }
 
+    /// Whether an older copy of this disk may be opened, but only to be rebuilt: none of its replicas and columns counts.
+    pub fn is_stale_copy(&self, disk: Disk) -> bool {
+        let is_in_sync =
+            |slot: &Replica| slot.disk == disk && slot.state == ReplicaState::InSync && slot.boot != 0;
+        let counts = |volume: &Arc<Volume>| {
+            let mut columns = volume.columns.all_locations();
+            volume.has_replica(is_in_sync)
+                || columns.any(|(location, _)| location.disk == disk && location.is_whole())
+        };
+        self.disks.get(&disk).is_some_and(|record| record.older.is_some())
+            && !self.volumes.values().any(counts)
+    }
+
     /// Allows an older copy to be opened.
     fn open_older(&mut self, older: &OlderDisk) -> Result<(), Refused> {
         let record = self.disk_mut(older.disk)?;

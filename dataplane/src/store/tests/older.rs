@@ -240,6 +240,28 @@ fn a_damaged_copy_is_refused_and_supersedes_all_others_once_it_is_accepted() {
     assert!(matches!(opened, Err(OpenError::Older { .. })));
 }
 
+/// An owner whose configuration lags must prefer every other replica to those on this copy.
+#[test]
+fn a_copy_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
+    for is_stale in [false, true] {
+        let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+        rig.ask(header(1, 0), Request::Seal);
+        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+        rig.store.tell_standing([(chunk(0, 1), 7)]);
+        rig.ask(header(2, 0), Request::Seal);
+        rig.close();
+        let (image, found) = (rig.disk.live.clone(), rig.store.position());
+        let (rig, _) = Rig::open(rig.disk, 2);
+        let options = OpenOptions {
+            is_stale,
+            ..known(rig.store.position(), Some(found))
+        };
+        let (store, report) = open(&image, &options).1.unwrap();
+        assert_eq!(report.suspect, is_stale);
+        assert_eq!(store.power != options.power, is_stale);
+    }
+}
+
 /// Such a replica may lack writes from long before the copy was taken.
 #[test]
 fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {

@@ -85,6 +85,7 @@ impl Image {
             cache_bytes: 1 << 20,
             recorded,
             accepted: None,
+            is_stale: false,
             upgrade: false,
         };
         // A bug in this very check would otherwise keep the simulator from using the images that expose it.
