@@ -155,7 +155,7 @@ pub(crate) fn open(
     };
     // The power cycle is written to the disk if a flush fails during recovery, so the salt must be known before.
     let uuid = Store::identify(blocks).map_err(|source| unusable(None, source))?;
-    let known = known.get(&uuid).copied().unwrap_or_default();
+    let known = known.get(&uuid).cloned().unwrap_or_default();
     // VFIO may switch a device off when its process ends.
     let power = if memory || info.kind == DiskKind::Spdk && info.volatile_cache {
         PowerId(random())
@@ -168,7 +168,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
-        is_stale: known.is_stale,
+        stale: known.stale,
         upgrade: true,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.

@@ -9,7 +9,7 @@
 //! a disk knows another one, it was used with a later version of the control state, which was then restored from a
 //! backup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::plane::ShardStatus;
 use unibody_dataplane::store::Position;
 use unibody_state::{Disk, FORMAT_OLDEST, State, Volume};
@@ -32,7 +32,7 @@ const MAGIC: &str = "unibody positions";
 const SAVE_INTERVAL: Duration = Duration::from_millis(Position::RECORD_INTERVAL_MS);
 
 /// What the node knows about a disk before it opens it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
     /// Combined with the machine's power cycle, this gives the disk's.
     pub(crate) salt: u128,
@@ -40,8 +40,8 @@ pub(crate) struct Known {
     pub(crate) recorded: Position,
     /// The position of the older copy that an operator has accepted, if any.
     pub(crate) accepted: Option<Position>,
-    /// That copy is only to be rebuilt.
-    pub(crate) is_stale: bool,
+    /// The volumes whose data on that copy is only to be rebuilt.
+    pub(crate) stale: BTreeSet<VolumeId>,
 }
 
 /// What the node knows about each disk.
@@ -82,7 +82,7 @@ impl Saved {
                 salt: record.distrust,
                 recorded: record.position.max(saved.unwrap_or_default()),
                 accepted: record.older,
-                is_stale: state.is_stale_copy(*disk),
+                stale: state.stale_on_older_copy(*disk),
             };
             (disk.0, known)
         };

@@ -60,9 +60,7 @@ fn refuses_an_older_copy_after_a_late_report() -> bool {
             power: PowerId(1),
             cache_bytes: 32 << 10,
             recorded,
-            accepted: None,
-            is_stale: false,
-            upgrade: false,
+            ..OpenOptions::default()
         };
         Store::open(disk, &options)
     };

@@ -10,11 +10,11 @@
 //! * `Command::AcceptOlder`, if an operator accepts the old data. This also works for replicas that `DiskOlder` has
 //!   made stale, as long as the copy has not been opened.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::ids::DiskUuid;
+use unibody_dataplane::ids::{DiskUuid, VolumeId};
 use unibody_dataplane::planted::{self, Bug};
 use unibody_dataplane::store::Position;
 
@@ -104,17 +104,21 @@ impl State {
         }
     }
 
-    /// Whether an older copy of this disk may be opened, but only to be rebuilt: none of its replicas and columns counts.
-    pub fn is_stale_copy(&self, disk: Disk) -> bool {
+    /// The volumes of which no replica and no column counts on the older copy of this disk that may be opened, if there is one.
+    /// All others have got a new generation when the copy was accepted.
+    pub fn stale_on_older_copy(&self, disk: Disk) -> BTreeSet<VolumeId> {
+        if self.disks.get(&disk).is_none_or(|record| record.older.is_none()) {
+            return BTreeSet::new();
+        }
         let is_in_sync =
             |slot: &Replica| slot.disk == disk && slot.state == ReplicaState::InSync && slot.boot != 0;
-        let counts = |volume: &Arc<Volume>| {
+        let counts = |volume: &Volume| {
             let mut columns = volume.columns.all_locations();
             volume.has_replica(is_in_sync)
                 || columns.any(|(location, _)| location.disk == disk && location.is_whole())
         };
-        self.disks.get(&disk).is_some_and(|record| record.older.is_some())
-            && !self.volumes.values().any(counts)
+        let stale = self.volumes.values().filter(|volume| !counts(volume));
+        stale.map(|volume| VolumeId(volume.id)).collect()
     }
 
     /// Allows an older copy to be opened.
@@ -258,7 +262,7 @@ impl State {
     }
 
     /// The numbers of the clones of the chosen volumes, and of their clones.
-    fn clones_of(&self, is_chosen: impl Fn(&Arc<Volume>) -> bool) -> std::collections::BTreeSet<u32> {
+    fn clones_of(&self, is_chosen: impl Fn(&Arc<Volume>) -> bool) -> BTreeSet<u32> {
         let bases = self
             .volumes
             .values()
@@ -381,6 +385,18 @@ mod tests {
                 "the replica is created again"
             );
         }
+    }
+
+    /// Such a volume keeps its generation, so its owner may still count the replica as in sync.
+    #[test]
+    fn a_volume_with_a_newer_replica_is_stale_on_a_copy_that_is_accepted_for_another() {
+        let mut state = state();
+        state.apply_all([create_volume("single", vec![vec![A]])]);
+        state.volume_mut("single").unwrap().chunks.edit(0)[0].boot = 5;
+        assert_eq!(state.stale_on_older_copy(Disk(A)), [].into());
+        state.apply(&accept(&[])).unwrap();
+        let mirrored = VolumeId(state.volumes["v"].id);
+        assert_eq!(state.stale_on_older_copy(Disk(A)), [mirrored].into());
     }
 
     #[test]

@@ -240,43 +240,38 @@ fn a_damaged_copy_is_refused_and_supersedes_all_others_once_it_is_accepted() {
     assert!(matches!(opened, Err(OpenError::Older { .. })));
 }
 
-/// An owner whose configuration lags must prefer every other replica to those on this copy.
+/// Opens an accepted copy, whose only replica had this standing.
+fn accept_copy(standing: u32, stale: &[VolumeId]) -> (Store, OpenReport) {
+    let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
+    rig.ask(header(1, 0), Request::Seal);
+    rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
+    rig.store.tell_standing([(chunk(0, 1), standing)]);
+    rig.ask(header(2, 0), Request::Seal);
+    rig.close();
+    let (image, found) = (rig.disk.live.clone(), rig.store.position());
+    let (rig, _) = Rig::open(rig.disk, 2);
+    let options = OpenOptions {
+        stale: stale.iter().copied().collect(),
+        ..known(rig.store.position(), Some(found))
+    };
+    open(&image, &options).1.unwrap()
+}
+
+/// An owner whose configuration lags must prefer every other replica to this one.
 #[test]
-fn a_copy_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
-    for is_stale in [false, true] {
-        let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
-        rig.ask(header(1, 0), Request::Seal);
-        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
-        rig.store.tell_standing([(chunk(0, 1), 7)]);
-        rig.ask(header(2, 0), Request::Seal);
-        rig.close();
-        let (image, found) = (rig.disk.live.clone(), rig.store.position());
-        let (rig, _) = Rig::open(rig.disk, 2);
-        let options = OpenOptions {
-            is_stale,
-            ..known(rig.store.position(), Some(found))
-        };
-        let (store, report) = open(&image, &options).1.unwrap();
-        assert_eq!(report.suspect, is_stale);
-        assert_eq!(store.power != options.power, is_stale);
-    }
+fn a_replica_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
+    let own = chunk(0, 1).key.volume;
+    let (store, report) = accept_copy(7, &[own]);
+    assert!(report.suspect);
+    assert_ne!(store.power, accept_copy(7, &[]).0.power);
+    assert!(!accept_copy(7, &[VolumeId(own.0 + 1)]).1.suspect);
 }
 
 /// Such a replica may lack writes from long before the copy was taken.
 #[test]
 fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {
-    for (config, is_behind) in [(0, true), (7, false)] {
-        let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
-        rig.ask(header(1, 0), Request::Seal);
-        rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
-        rig.store.tell_standing([(chunk(0, 1), config)]);
-        rig.ask(header(2, 0), Request::Seal);
-        rig.close();
-        let (image, found) = (rig.disk.live.clone(), rig.store.position());
-        let (rig, _) = Rig::open(rig.disk, 2);
-        let (_, opened) = open(&image, &known(rig.store.position(), Some(found)));
-        assert_eq!(opened.unwrap().1.suspect, is_behind);
-    }
+    assert!(accept_copy(0, &[]).1.suspect);
+    assert!(!accept_copy(7, &[]).1.suspect);
 }
 
 #[test]

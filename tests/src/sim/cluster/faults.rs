@@ -69,7 +69,7 @@ impl Cluster {
             cache_bytes: self.profile.base.cache_bytes,
             recorded,
             accepted,
-            is_stale: self.raft.state.is_stale_copy(Disk(entry.uuid)),
+            stale: self.raft.state.stale_on_older_copy(Disk(entry.uuid)),
             upgrade: !self.profile.base.has_old_disks(),
         };
         let (mut store, report) = match Store::open(&mut entry.disk, &options) {

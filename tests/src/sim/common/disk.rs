@@ -84,9 +84,7 @@ impl Image {
             power: PowerId(1),
             cache_bytes: 1 << 20,
             recorded,
-            accepted: None,
-            is_stale: false,
-            upgrade: false,
+            ..OpenOptions::default()
         };
         // A bug in this very check would otherwise keep the simulator from using the images that expose it.
         let opened = planted::without(|| Store::open(&mut disk, &options));
