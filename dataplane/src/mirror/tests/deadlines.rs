@@ -97,6 +97,21 @@ fn work_without_resyncs_is_behind_after_its_deadline_until_it_is_done() {
 }
 
 #[test]
+fn a_scrub_that_cannot_keep_its_period_takes_turns_with_a_rebuild() {
+    let mut scene = Scene::starved(1_000);
+    let replica = &mut scene.config.chunks.edit(0)[1];
+    (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
+    scene.follow();
+    scene.keep_deadlines(LIMIT_MS, 0);
+    // The disks answer nothing, so the scrub stays behind.
+    scene.mirror.catch_up(2, &mut scene.out);
+    let running = scene.mirror.resyncs.iter().filter(|resync| resync.works());
+    let mut are_paced = Vec::from_iter(running.map(|resync| resync.work.is_paced()));
+    are_paced.sort_unstable();
+    assert_eq!(are_paced, [false, true]);
+}
+
+#[test]
 fn the_time_without_disks_does_not_count() {
     let mut scene = Scene::starved(LIMIT_MS);
     scene.queue_merges();

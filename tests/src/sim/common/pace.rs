@@ -1,6 +1,8 @@
 //! Does for a mirror's background work what a reactor does after each tick: it gives an allowance, and resyncs for due regions.
 
+use unibody_dataplane::ids::VolumeIndex;
 use unibody_dataplane::mirror::{Allowance, Backlog, Effect, Limits, Mirror};
+use unibody_dataplane::pace::DueTurns;
 
 use super::random::Random;
 
@@ -80,7 +82,13 @@ impl Pace {
 impl Grant {
     /// Counts the `working` resyncs against the grant and the largest `allowance`, as a reactor does. Otherwise they pile up at a slow link.
     pub(crate) fn beside(self, working: u16, allowance: u16) -> Grant {
-        let resyncs = self.resyncs.min((RESYNCS + allowance).saturating_sub(working));
+        let allowance = Allowance {
+            resyncs: allowance,
+            bytes: u64::MAX,
+        };
+        let mut due = [VolumeIndex(0)];
+        let granted = DueTurns::default().grant(&mut due, working, 1, allowance).next();
+        let resyncs = granted.map_or(0, |(_, resyncs)| resyncs.min(self.resyncs));
         Grant { resyncs, ..self }
     }
 

@@ -192,19 +192,19 @@ fn a_vm_leaves_a_drained_node_only_if_memory_is_reserved_for_it() {
         [],
         "the only node with room does not answer"
     );
-    let leaving = |state: &State| -> Vec<String> {
-        state
-            .open_moves()
-            .into_iter()
-            .map(|(name, _)| name.clone())
+    let leaving = |state: &State| -> Vec<(String, NodeId)> {
+        let moves = state.open_moves().into_iter();
+        moves
+            .map(|(name, moving)| (name.clone(), moving.order.to))
             .collect()
     };
+    let only_a = [("a".to_owned(), NodeId(3))];
     let mut roomy = state.clone();
     roomy.apply(&large(3)).unwrap();
     settle(&mut roomy, &alive);
-    assert_eq!(leaving(&roomy), ["a"], "VMs leave one at a time");
+    assert_eq!(leaving(&roomy), only_a, "VMs leave one at a time");
     settle(&mut state, &alive);
-    assert_eq!(leaving(&state), ["a"]);
+    assert_eq!(leaving(&state), only_a);
     let mut crowded = state.clone();
     vm(&mut crowded, "new", &[], None);
     assert_eq!(
