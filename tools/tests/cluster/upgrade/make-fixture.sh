@@ -1,13 +1,12 @@
 #!/bin/bash
 # Has a release store all that it can, and packs it as a fixture for fixtures.rs. Run it as root, once for each new release:
 #
-#     make-fixture.sh PROGRAM MINOR_VERSION FIXTURE.tar.xz [LATER_PROGRAM]
+#     make-fixture.sh PROGRAM FIXTURE.tar.xz
 #
-# With a later program, that raises the control format before the nodes are killed. It needs QEMU, OVMF and swtpm.
-# The flags have the spellings that all releases up to 0.5.0 accept.
+# It needs QEMU, OVMF and swtpm.
 set -euo pipefail
 [ $$ = 1 ] || exec unshare --mount --net --pid --fork --mount-proc "$0" "$@"
-program=$(realpath "$1") minor=$2 fixture=$(realpath "$3") later=${4:+$(realpath "$4")}
+program=$(realpath "$1") fixture=$(realpath "$2")
 # The nodes store this path, so the test mounts the fixture there too.
 dir=/run/unibody-fixture
 mount --mkdir -t tmpfs tmpfs $dir
@@ -17,7 +16,6 @@ for n in 1 2 3 4; do ip address add 10.77.0.$n/32 dev lo; done
 export UNIBODY_NODE=$dir/n1
 
 u() { "$program" "$@"; }
-since() { [ "$minor" -ge "$1" ]; }
 retry() {
     for _ in $(seq 240); do
         if "$@" >/dev/null 2>error; then return; fi
@@ -48,7 +46,7 @@ fill_volume() {
 # `contents` lists what the test has to find: the kind, the name, the seed and the size.
 expect() { echo "$1 $2 $3 16K" >>contents; }
 volume() {
-    u volume create "$1" --size 1M --mirror "$3"
+    u volume create "$1" --size 1M --copies "$3"
     fill_volume "$1" "$2"
 }
 
@@ -68,7 +66,7 @@ standalone_node() {
     mkdir alone
     for disk in a b; do u disk format "$dir/alone/$disk.img" --size 16M --journal 64K; done
     start alone serve --cores 0 --state $dir/alone/state --disk $dir/alone/a.img --disk $dir/alone/b.img
-    env -u UNIBODY_NODE "$program" volume create v --size 1M --mirror 2 --socket $dir/v.sock --control alone/state/control.sock
+    env -u UNIBODY_NODE "$program" volume create v --size 1M --copies 2 --socket $dir/v.sock --control alone/state/control.sock
     fill $dir/v.sock 1
     disown "$(cat alone.pid)"
     kill -9 "$(cat alone.pid)"
@@ -81,7 +79,7 @@ other_site() {
     retry says '"state":"online"'
     volume far 10 1
     define far
-    retry u backup run far --to $dir/repository --password-file password
+    retry u backup create far --repository $dir/repository --password-file password
     disown "$(cat n4.pid)"
     kill -9 "$(cat n4.pid)"
     rm -r n4 d4.img
@@ -96,65 +94,50 @@ volume web 1 2
 define web
 volume busy 2 3
 expect volume busy 2
-if since 2; then
-    echo secret >password
-    u backup run web --to $dir/repository --password-file password
-    expect backup web 1
-    u snapshot take web before
-    expect snapshot web 1
-    fill_volume web 3
-    u volume clone web clone
-    expect volume clone 3
-    fill_volume web 4
-    expect volume web 4
-    u network create lab
-    u snapshot schedule web --daily 2
-else
-    expect volume web 1
-fi
-if since 3; then
-    # The volume is full of data that compresses well.
-    head -c 4M /dev/zero | tr '\0' x >full.raw
-    u volume create coded --from full.raw --code 2+1 --cold-after 5 --stripe-width 2
-    fill_volume coded 5
-    retry says '"coded":[1-9]'
-    expect volume coded 5
-    u volume limit busy --iops 500
-    u user add ada --role viewer
-    u token add robot --role viewer
-fi
-if since 4; then
-    u cluster recovery-key >key
-    other_site
-    u standby follow far --mirror 2 --from $dir/repository --password-file password
-    u standby sync far
-    expect standby far 10
-    u vm create firmware --disk 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --no-cloud-init
-    sleep 20
-    u vm kill firmware
-    u disk format $dir/e2.img --size 5M --journal 64K --encrypt
-    u disk add $dir/e2.img,class=secret --node-dir $dir/n2
-    retry u volume create secret --size 1M --mirror 1 --class secret
-    fill_volume secret 6
-    expect volume secret 6
-fi
+
+echo secret >password
+u backup create web --repository $dir/repository --password-file password
+expect backup web 1
+u snapshot create web before
+expect snapshot web 1
+fill_volume web 3
+u volume clone web clone
+expect volume clone 3
+fill_volume web 4
+expect volume web 4
+u network create lab
+u snapshot schedule web --daily 2
+
+# The volume is full of data that compresses well.
+head -c 4M /dev/zero | tr '\0' x >full.raw
+u volume create coded --from full.raw --code 2+1 --cold-after 5 --stripe-width 2
+fill_volume coded 5
+retry says '"coded":[1-9]'
+expect volume coded 5
+u volume limit busy --iops 500
+u user create ada --role viewer
+u token create robot --role viewer
+
+u cluster recovery-key >key
+other_site
+u standby follow far --copies 2 --repository $dir/repository --password-file password
+u standby sync far
+expect standby far 10
+u vm create firmware --disk-size 1M --memory 128M --uefi --tpm on --network none --vmm qemu --accelerator tcg --cloud-init off
+sleep 20
+u vm kill firmware
+u disk format $dir/e2.img --size 5M --journal 64K --encrypt
+u disk add $dir/e2.img,class=secret --node-dir $dir/n2
+retry u volume create secret --size 1M --copies 1 --class secret
+fill_volume secret 6
+expect volume secret 6
 retry is_whole
-if [ -n "$later" ]; then
-    program=$later
-    for n in 1 2 3; do
-        kill "$(cat n$n.pid)"
-        wait "$(cat n$n.pid)" || true
-        start "n$n" node run --dir "$dir/n$n"
-    done
-    retry says '"format":27'
-    retry is_whole
-fi
 
 # The nodes die under load. The log of n3 lacks the last entries, and its copies may be stale.
 "$program" bench "$(u volume attach busy --on n1)" --rw randwrite --bs 4K --offset 65536 --size 16K --rate 5 --runtime 600 >/dev/null 2>&1 &
 sleep 2
 kill -STOP "$(cat n3.pid)"
-retry u volume create late --size 1M --mirror 1
+retry u volume create late --size 1M --copies 1
 disown -a
 kill -9 -1
 sleep 1
