@@ -26,7 +26,7 @@ fn slice<T>(server: &Server, work: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 /// Fills the range of each server, and returns its mean IOPS under the row's load.
-pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; N]) -> Result<[f64; N]> {
+pub(crate) fn measure(args: &Args, row: &Row, servers: [Server; 2]) -> Result<[f64; 2]> {
     let load = Load {
         write: row.rw.ends_with("write"),
         random: row.rw.starts_with("rand"),
@@ -48,7 +48,7 @@ pub(crate) fn measure<const N: usize>(args: &Args, row: &Row, servers: [Server; 
                 driver.fill().map(|()| driver)
             })?);
         }
-        let mut iops = [0.0; N];
+        let mut iops = [0.0; 2];
         for _ in 0..slices as u64 {
             for ((server, driver), iops) in servers.iter().zip(&mut drivers).zip(&mut iops) {
                 *iops += slice(server, || {

@@ -22,11 +22,6 @@ pub(crate) fn program() -> Option<OsString> {
     std::env::var_os("SPDK_TARGET")
 }
 
-/// A configuration with these bdevs.
-fn config(bdevs: &[Value], vhost: &[Value]) -> String {
-    json!({ "subsystems": [{ "subsystem": "bdev", "config": bdevs }, { "subsystem": "vhost_blk", "config": vhost }] }).to_string()
-}
-
 fn call(method: &str, params: Value) -> Value {
     json!({ "method": method, "params": params })
 }
@@ -54,7 +49,12 @@ pub(crate) fn start(bdev: Bdev, dir: &Path) -> Result<Server> {
         "vhost_create_blk_controller",
         json!({ "ctrlr": "socket", "dev_name": "b" }),
     )];
-    std::fs::write(dir.join("config.json"), config(&bdevs, &vhost))?;
+    let subsystems = json!([
+        { "subsystem": "bdev", "config": bdevs },
+        { "subsystem": "vhost_blk", "config": vhost },
+    ]);
+    let config = json!({ "subsystems": subsystems });
+    std::fs::write(dir.join("config.json"), config.to_string())?;
     let mut command = ending_with_us(program().context("SPDK_TARGET is not set")?);
     command.args([
         "-m",
