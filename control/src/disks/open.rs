@@ -168,7 +168,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
-        stale: known.stale,
+        volumes: known.volumes,
         upgrade: true,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.

@@ -9,7 +9,7 @@
 //! a disk knows another one, it was used with a later version of the control state, which was then restored from a
 //! backup.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -18,9 +18,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::ids::{DiskUuid, VolumeId};
+use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::ShardStatus;
-use unibody_dataplane::store::Position;
+use unibody_dataplane::store::{OlderVolumes, Position};
 use unibody_state::{Disk, FORMAT_OLDEST, State, Volume};
 
 use super::{DiskContents, NodeDisk};
@@ -40,8 +40,8 @@ pub(crate) struct Known {
     pub(crate) recorded: Position,
     /// The position of the older copy that an operator has accepted, if any.
     pub(crate) accepted: Option<Position>,
-    /// The volumes whose data on that copy is only to be rebuilt.
-    pub(crate) stale: BTreeSet<VolumeId>,
+    /// What was decided about each volume's data on that copy.
+    pub(crate) volumes: OlderVolumes,
 }
 
 /// What the node knows about each disk.
@@ -82,7 +82,7 @@ impl Saved {
                 salt: record.distrust,
                 recorded: record.position.max(saved.unwrap_or_default()),
                 accepted: record.older,
-                stale: state.stale_on_older_copy(*disk),
+                volumes: state.older_volumes(*disk),
             };
             (disk.0, known)
         };

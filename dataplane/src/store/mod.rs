@@ -14,7 +14,7 @@
 //! * A record page is written to its place only after the journal entries for it are durable; journal blocks are
 //!   overwritten only after the pages or the log have them durably, and were read back.
 //! * After the first failed write or flush, the store executes no more requests in this boot.
-//! * Space in a thin file is allocated before it is written. If altarget finds no space, the write is refused and the
+//! * Space in a thin file is allocated before it is written. If an allocation finds no space, the write is refused and the
 //!   disk stays in service.
 //!
 //! Deliberately absent: retrying a failed write, reading ahead, any policy of replication.
@@ -51,6 +51,7 @@ mod log;
 pub mod loss_mark;
 mod marks;
 mod merge;
+mod older_data;
 mod op_id;
 pub mod open;
 mod ops;
@@ -97,6 +98,7 @@ use journal::Journal;
 use layout::Layout;
 use log::Log;
 use loss_mark::Marker;
+pub use older_data::{OlderData, OlderVolumes};
 use op_id::OpId;
 pub use open::{OpenError, OpenOptions, OpenReport};
 use ops::Ops;

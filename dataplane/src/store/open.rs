@@ -7,7 +7,7 @@
 //! All metadata is read before anything is written, and is read twice if anything is damaged. Otherwise a transient
 //! read error could cause an older state to be mistaken for the newest one and to overwrite it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use super::admit::BACKLOG_ROOM;
 use super::background::Background;
@@ -24,6 +24,7 @@ use super::journal::{self, Journal};
 use super::load::{LoadError, Loaded, copy_is_intact};
 use super::log::Log;
 use super::loss_mark::Marker;
+use super::older_data::{self, OlderData, OlderVolumes};
 use super::ops::Ops;
 use super::position::{Age, Position};
 use super::replay::{Logged, load};
@@ -35,7 +36,7 @@ use super::stats::Counters;
 use super::window::Windows;
 use super::{Store, loss_mark};
 use crate::disk::{BlockIo, IoError};
-use crate::ids::{BLOCK, BootId, PowerId, VolumeId};
+use crate::ids::{BLOCK, BootId, PowerId};
 use crate::memory::Arena;
 use crate::planted::{self, Bug};
 
@@ -52,9 +53,8 @@ pub struct OpenOptions {
     pub recorded: Position,
     /// An older position, as reported by [`OpenError::Older`], at which the disk may be used anyway.
     pub accepted: Option<Position>,
-    /// The volumes whose data on the accepted copy is only to be rebuilt. Their owners may not have heard that yet, so the
-    /// replicas themselves must look untrustworthy.
-    pub stale: BTreeSet<VolumeId>,
+    /// What was decided about each volume's data on the accepted copy.
+    pub volumes: OlderVolumes,
     /// Raise the disk to format 3, which older programs refuse. A disk of that format gets a log if it has room for one.
     pub upgrade: bool,
 }
@@ -212,9 +212,10 @@ impl Store {
         let has_bad_records = scanned.damaged();
         let found = loaded.position();
         let age = judge_age(&mut loaded, options, &mut findings)?;
-        if age == Age::Accepted && !options.stale.is_empty() {
+        if age == Age::Accepted && !options.volumes.is_empty() {
             // The copy has lost completed writes, even if its machine has kept its power.
             loss_mark::mark(io, options.boot, options.power)?;
+            older_data::fence(&options.volumes, &mut scanned.tables);
         }
         let power = read_power_cycle(io, &loaded, options)?;
         // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
@@ -237,7 +238,7 @@ impl Store {
         }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
         let mut report = OpenReport::of(&loaded, &scanned, found);
-        let doubts = doubt_chunks(&loaded, &mut scanned, age, &options.stale, &mut report);
+        let doubts = doubt_chunks(&loaded, &mut scanned, age, &options.volumes, &mut report);
         // Add the findings after the chunk messages, because damaged records alone could fill the list.
         let room = DAMAGE_MAX - report.damage.len();
         let sentences = findings.kept.iter().take(room).map(ToString::to_string);
@@ -475,7 +476,7 @@ fn doubt_chunks(
     loaded: &Loaded,
     scanned: &mut Scanned,
     age: Age,
-    stale: &BTreeSet<VolumeId>,
+    volumes: &OlderVolumes,
     report: &mut OpenReport,
 ) -> Doubts {
     let mut is_dropping = false;
@@ -519,7 +520,8 @@ fn doubt_chunks(
         if age == Age::Accepted {
             // Other replicas may be from other points in time: they are compared before any read.
             entry.in_doubt = u64::MAX;
-            if stale.contains(&entry.chunk.key.volume) || entry.standing == Some(0) {
+            let is_stale = volumes.get(&entry.chunk.key.volume) == Some(&OlderData::Stale);
+            if is_stale || entry.standing == Some(0) {
                 // An owner may count the replica as in sync, although it is stale now or was then: blocks for which it
                 // has no data are unknown.
                 entry.suspect = u64::MAX;

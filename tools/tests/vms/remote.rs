@@ -194,7 +194,7 @@ fn ssh_gets_the_user_of_the_definition_and_connects_by_way_of_the_node() {
 }
 
 #[test]
-fn the_program_warns_of_a_node_without_tls_and_refuses_it_with_https() {
+fn the_program_speaks_without_tls_only_to_a_local_http_address() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {

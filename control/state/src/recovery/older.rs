@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use unibody_dataplane::ids::{DiskUuid, VolumeId};
+use unibody_dataplane::ids::{DiskUuid, Generation, VolumeId};
 use unibody_dataplane::planted::{self, Bug};
-use unibody_dataplane::store::Position;
+use unibody_dataplane::store::{OlderData, OlderVolumes, Position};
 
 use crate::ids::{disk_uuid, hex_u128, position};
 use crate::storage::owners::GENERATIONS_END;
@@ -104,11 +104,11 @@ impl State {
         }
     }
 
-    /// The volumes of which no replica and no column counts on the older copy of this disk that may be opened, if there is one.
-    /// All others have got a new generation when the copy was accepted.
-    pub fn stale_on_older_copy(&self, disk: Disk) -> BTreeSet<VolumeId> {
+    /// What the data of each volume is worth on the older copy of this disk that may be opened, if there is one. A replica or column there counts only if an
+    /// operator has accepted it, which has given its volume a new generation.
+    pub fn older_volumes(&self, disk: Disk) -> OlderVolumes {
         if self.disks.get(&disk).is_none_or(|record| record.older.is_none()) {
-            return BTreeSet::new();
+            return OlderVolumes::new();
         }
         let is_in_sync =
             |slot: &Replica| slot.disk == disk && slot.state == ReplicaState::InSync && slot.boot != 0;
@@ -117,8 +117,14 @@ impl State {
             volume.has_replica(is_in_sync)
                 || columns.any(|(location, _)| location.disk == disk && location.is_whole())
         };
-        let stale = self.volumes.values().filter(|volume| !counts(volume));
-        stale.map(|volume| VolumeId(volume.id)).collect()
+        let data = |volume: &Volume| match counts(volume) {
+            true => OlderData::Accepted(Generation(volume.generation)),
+            false => OlderData::Stale,
+        };
+        let volumes = self.volumes.values();
+        volumes
+            .map(|volume| (VolumeId(volume.id), data(volume)))
+            .collect()
     }
 
     /// Allows an older copy to be opened.
@@ -393,10 +399,11 @@ mod tests {
         let mut state = state();
         state.apply_all([create_volume("single", vec![vec![A]])]);
         state.volume_mut("single").unwrap().chunks.edit(0)[0].boot = 5;
-        assert_eq!(state.stale_on_older_copy(Disk(A)), [].into());
+        assert_eq!(state.older_volumes(Disk(A)), OlderVolumes::new());
         state.apply(&accept(&[])).unwrap();
-        let mirrored = VolumeId(state.volumes["v"].id);
-        assert_eq!(state.stale_on_older_copy(Disk(A)), [mirrored].into());
+        let data = |name: &str| state.older_volumes(Disk(A))[&VolumeId(state.volumes[name].id)];
+        assert_eq!(data("v"), OlderData::Stale);
+        assert_eq!(data("single"), OlderData::Accepted(Generation(1)));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use super::disk::*;
 use crate::ids::*;
+use crate::replica::Status;
 use crate::store::entries::JOURNAL_HEADER;
 use crate::store::*;
 
@@ -240,8 +241,8 @@ fn a_damaged_copy_is_refused_and_supersedes_all_others_once_it_is_accepted() {
     assert!(matches!(opened, Err(OpenError::Older { .. })));
 }
 
-/// Opens an accepted copy, whose only replica had this standing.
-fn accept_copy(standing: u32, stale: &[VolumeId]) -> (Store, OpenReport) {
+/// Opens an accepted copy, whose only replica had this standing, and which generation 2 has sealed.
+fn accept_copy(standing: u32, data: Option<OlderData>) -> (SimDisk, Store, OpenReport) {
     let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
     rig.ask(header(1, 0), Request::Seal);
     rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
@@ -251,27 +252,38 @@ fn accept_copy(standing: u32, stale: &[VolumeId]) -> (Store, OpenReport) {
     let (image, found) = (rig.disk.live.clone(), rig.store.position());
     let (rig, _) = Rig::open(rig.disk, 2);
     let options = OpenOptions {
-        stale: stale.iter().copied().collect(),
+        volumes: OlderVolumes::from_iter(data.map(|data| (chunk(0, 1).key.volume, data))),
         ..known(rig.store.position(), Some(found))
     };
-    open(&image, &options).1.unwrap()
+    let (disk, opened) = open(&image, &options);
+    let (store, report) = opened.unwrap();
+    (disk, store, report)
 }
 
 /// An owner whose configuration lags must prefer every other replica to this one.
 #[test]
 fn a_replica_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
-    let own = chunk(0, 1).key.volume;
-    let (store, report) = accept_copy(7, &[own]);
+    let (_, store, report) = accept_copy(7, Some(OlderData::Stale));
     assert!(report.suspect);
-    assert_ne!(store.power, accept_copy(7, &[]).0.power);
-    assert!(!accept_copy(7, &[VolumeId(own.0 + 1)]).1.suspect);
+    assert_ne!(store.power, options(100).power);
+}
+
+/// Its guest has seen later writes, and would go on with the old data until the owner hears of the new generation.
+#[test]
+fn an_accepted_copy_refuses_the_earlier_owner_in_later_boots_too() {
+    let (disk, _, report) = accept_copy(7, Some(OlderData::Accepted(Generation(3))));
+    assert!(!report.suspect);
+    let (mut rig, _) = Rig::open(disk, 101);
+    let refused = Reply::Refused(Status::StaleGeneration);
+    assert_eq!(rig.ask(header(2, 0), Request::Seal), refused);
+    assert!(matches!(rig.ask(header(3, 0), Request::Seal), Reply::Sealed(_)));
 }
 
 /// Such a replica may lack writes from long before the copy was taken.
 #[test]
 fn a_replica_that_was_not_in_sync_in_an_accepted_copy_is_suspect() {
-    assert!(accept_copy(0, &[]).1.suspect);
-    assert!(!accept_copy(7, &[]).1.suspect);
+    assert!(accept_copy(0, None).2.suspect);
+    assert!(!accept_copy(7, None).2.suspect);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl Cluster {
             cache_bytes: self.profile.base.cache_bytes,
             recorded,
             accepted,
-            stale: self.raft.state.stale_on_older_copy(Disk(entry.uuid)),
+            volumes: self.raft.state.older_volumes(Disk(entry.uuid)),
             upgrade: !self.profile.base.has_old_disks(),
         };
         let (mut store, report) = match Store::open(&mut entry.disk, &options) {
