@@ -104,8 +104,8 @@ impl State {
         }
     }
 
-    /// What the data of each volume is worth on the older copy of this disk that may be opened, if there is one. A replica or column there counts only if an
-    /// operator has accepted it, which has given its volume a new generation.
+    /// What the data of each volume is worth on the older copy of this disk that may be opened, if there is one. A replica
+    /// or column there counts only if an operator has accepted it, which has given its volume a new generation.
     pub fn older_volumes(&self, disk: Disk) -> OlderVolumes {
         if self.disks.get(&disk).is_none_or(|record| record.older.is_none()) {
             return OlderVolumes::new();

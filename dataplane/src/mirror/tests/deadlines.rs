@@ -40,6 +40,11 @@ impl Scene {
         self.mirror.status().chores[chore as usize]
     }
 
+    fn queue_rebuild(&mut self) {
+        let replica = &mut self.config.chunks.edit(0)[1];
+        (replica.state, replica.incarnation, self.rebuilds) = (ReplicaState::Stale, 2, true);
+    }
+
     fn queue_merges(&mut self) {
         (0..64).for_each(|region| self.mirror.sweep_region(ChunkNo(0), region));
     }
@@ -52,8 +57,7 @@ fn merges_and_rebuilds_are_spread_over_half_of_their_time() {
         if chore == Chore::Merge {
             scene.queue_merges();
         } else {
-            let replica = &mut scene.config.chunks.edit(0)[1];
-            (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
+            scene.queue_rebuild();
         }
         scene.follow();
         scene.keep_deadlines(LIMIT_MS / 4, 1);
@@ -99,8 +103,7 @@ fn work_without_resyncs_is_behind_after_its_deadline_until_it_is_done() {
 #[test]
 fn a_scrub_that_cannot_keep_its_period_takes_turns_with_a_rebuild() {
     let mut scene = Scene::starved(1_000);
-    let replica = &mut scene.config.chunks.edit(0)[1];
-    (replica.state, replica.incarnation, scene.rebuilds) = (ReplicaState::Stale, 2, true);
+    scene.queue_rebuild();
     scene.follow();
     scene.keep_deadlines(LIMIT_MS, 0);
     // The disks answer nothing, so the scrub stays behind.
