@@ -216,6 +216,8 @@ pub struct Store {
     /// flight, and a link at most `wire::server::CREDITS` requests.
     backlog: VecDeque<(Tag, Header, Request)>,
     standings: Standings,
+    /// What the control state had decided at the opening, if this disk was an older copy.
+    older_volumes: OlderVolumes,
     /// The records of each coded volume, as [`Reply::Room`] has them.
     records: std::collections::BTreeMap<crate::ids::VolumeId, [u32; 3]>,
     /// All guards are durable once the journal is, up to this sequence.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use super::tables::Tables;
 use crate::ids::{Generation, VolumeId};
 
 /// What was decided about a volume's data on an older copy.
@@ -20,15 +19,9 @@ pub enum OlderData {
 /// The decision for each volume.
 pub type OlderVolumes = BTreeMap<VolumeId, OlderData>;
 
-/// Seals a copy that is being opened against the earlier owners of the accepted volumes. Its first checkpoint makes that durable.
-pub(super) fn fence(volumes: &OlderVolumes, tables: &mut Tables) {
-    for (&volume, &data) in volumes {
-        if let OlderData::Accepted(generation) = data
-            && let Some(place) = tables.volume(volume)
-        {
-            let entry = &mut tables.volumes[place as usize].entry;
-            entry.sealed = entry.sealed.max(generation.0);
-            tables.changed_volumes.note(place);
-        }
+impl OlderData {
+    /// Whether an owner's seal is refused. The disk does not store this, because its stored seals must tell which owners have used it.
+    pub(super) fn refuses(self, owner: Generation) -> bool {
+        matches!(self, OlderData::Accepted(generation) if owner < generation)
     }
 }

@@ -24,7 +24,7 @@ use super::journal::{self, Journal};
 use super::load::{LoadError, Loaded, copy_is_intact};
 use super::log::Log;
 use super::loss_mark::Marker;
-use super::older_data::{self, OlderData, OlderVolumes};
+use super::older_data::{OlderData, OlderVolumes};
 use super::ops::Ops;
 use super::position::{Age, Position};
 use super::replay::{Logged, load};
@@ -215,7 +215,6 @@ impl Store {
         if age == Age::Accepted && !options.volumes.is_empty() {
             // The copy has lost completed writes, even if its machine has kept its power.
             loss_mark::mark(io, options.boot, options.power)?;
-            older_data::fence(&options.volumes, &mut scanned.tables);
         }
         let power = read_power_cycle(io, &loaded, options)?;
         // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
@@ -338,6 +337,7 @@ impl Store {
             flusher: Flusher::new(),
             background: Background::new(false),
             standings: Standings::default(),
+            older_volumes: options.volumes.clone(),
             records: Default::default(),
             guard_need: 0,
             failed: None,

@@ -20,6 +20,10 @@ impl Store {
         if self.ops[id].step == Step::Under {
             return self.answer_seal(id, out);
         }
+        let older = self.older_volumes.get(&header.volume);
+        if older.is_some_and(|data| data.refuses(header.generation)) {
+            return self.refuse(id, Status::StaleGeneration, out);
+        }
         let stamp = Stamp::unpack(header.stable);
         if stamp.is_set() && !self.has_format(id, FORMAT_STAMPS, out) {
             return;

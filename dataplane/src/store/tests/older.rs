@@ -270,10 +270,10 @@ fn a_replica_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
 
 /// Its guest has seen later writes, and would go on with the old data until the owner hears of the new generation.
 #[test]
-fn an_accepted_copy_refuses_the_earlier_owner_in_later_boots_too() {
-    let (disk, _, report) = accept_copy(7, Some(OlderData::Accepted(Generation(3))));
+fn an_accepted_copy_refuses_the_earlier_owner() {
+    let (disk, store, report) = accept_copy(7, Some(OlderData::Accepted(Generation(3))));
     assert!(!report.suspect);
-    let (mut rig, _) = Rig::open(disk, 101);
+    let mut rig = Rig::with(disk, store);
     let refused = Reply::Refused(Status::StaleGeneration);
     assert_eq!(rig.ask(header(2, 0), Request::Seal), refused);
     assert!(matches!(rig.ask(header(3, 0), Request::Seal), Reply::Sealed(_)));
