@@ -32,7 +32,8 @@ fn the_kernel_encrypts_the_tunnels() {
             crate::nested::machine::slow_clock,
         )
         .unwrap();
-    let line = "cd /dev/shm; tar -xmf /dev/vdb; UNIBODY=unibody ./tests --no-capture security::guests_keep";
+    let line =
+        "cd /dev/shm; tar -xmf /dev/vdb; UNIBODY=unibody ./tests --no-capture security::slow::guests_keep";
     let output = guest.must(line, 2 * TIMEOUT).unwrap();
     assert!(
         output.contains("1 passed") && !output.contains("SKIPPED"),
