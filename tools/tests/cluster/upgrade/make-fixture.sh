@@ -37,7 +37,7 @@ start() {
 }
 
 # Writes blocks that `bench --verify-only` knows by their seed.
-fill() { u bench "$1" --fill --seed "$2" --bs 4K --size 16K >/dev/null; }
+fill() { u bench "$1" --fill --force --seed "$2" --bs 4K --size 16K >/dev/null; }
 fill_volume() {
     retry u volume attach "$1" --on "${on:-n1}"
     fill "$(u volume attach "$1" --on "${on:-n1}")" "$2"
