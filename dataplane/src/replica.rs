@@ -8,7 +8,8 @@
 //! * A request of a generation below the one it was sealed with is refused (`Status::StaleGeneration`), and so is one
 //!   of a higher generation for which no `Seal` came first.
 //! * `Seal` is answered once the generation is durable and every operation of a lower generation has ended. It is
-//!   refused if a new generation comes with an earlier stamp than the disk has.
+//!   refused if a new generation comes with an earlier stamp than the disk has. Below the volume's
+//!   [`MinSeal`](crate::store::MinSeal) it gets `Status::NoChunk`, and the owner repeats it with a later configuration.
 //! * A write or zero is answered once the device has both data and record. `Flush` is answered once all requests
 //!   answered before it are durable.
 //! * Operations on one extent take effect in the order they came; operations on different extents in any order.

@@ -168,7 +168,7 @@ pub(crate) fn open(
         cache_bytes,
         recorded: known.recorded,
         accepted: known.accepted,
-        volumes: known.volumes,
+        min_seals: known.min_seals,
         upgrade: true,
     };
     // Disks of earlier releases have not reserved the space for their journal. Reserving it changes no data.

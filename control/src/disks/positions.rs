@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::DiskUuid;
 use unibody_dataplane::plane::ShardStatus;
-use unibody_dataplane::store::{OlderVolumes, Position};
+use unibody_dataplane::store::{MinSeals, Position};
 use unibody_state::{Disk, FORMAT_OLDEST, State, Volume};
 
 use super::{DiskContents, NodeDisk};
@@ -40,8 +40,8 @@ pub(crate) struct Known {
     pub(crate) recorded: Position,
     /// The position of the older copy that an operator has accepted, if any.
     pub(crate) accepted: Option<Position>,
-    /// What was decided about each volume's data on that copy.
-    pub(crate) volumes: OlderVolumes,
+    /// What the owners must know, if the disk is or was an older copy.
+    pub(crate) min_seals: MinSeals,
 }
 
 /// What the node knows about each disk.
@@ -82,7 +82,7 @@ impl Saved {
                 salt: record.distrust,
                 recorded: record.position.max(saved.unwrap_or_default()),
                 accepted: record.older,
-                volumes: state.older_volumes(*disk),
+                min_seals: state.min_seals(*disk),
             };
             (disk.0, known)
         };

@@ -101,12 +101,7 @@ impl Store {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);
         if let Request::Seal | Request::Stamp = request {
-            let too_old = sealed.is_some_and(|s| header.generation.0 < s);
-            return if too_old {
-                Err(Status::StaleGeneration)
-            } else {
-                Ok(Claim::NOTHING)
-            };
+            return self.admit_seal(header, sealed).map(|()| Claim::NOTHING);
         }
         match volume {
             Some(v) if sealed == Some(header.generation.0) => {

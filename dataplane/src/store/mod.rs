@@ -51,7 +51,7 @@ mod log;
 pub mod loss_mark;
 mod marks;
 mod merge;
-mod older_data;
+mod min_seal;
 mod op_id;
 pub mod open;
 mod ops;
@@ -98,7 +98,7 @@ use journal::Journal;
 use layout::Layout;
 use log::Log;
 use loss_mark::Marker;
-pub use older_data::{OlderData, OlderVolumes};
+pub use min_seal::{MinSeal, MinSeals};
 use op_id::OpId;
 pub use open::{OpenError, OpenOptions, OpenReport};
 use ops::Ops;
@@ -216,8 +216,7 @@ pub struct Store {
     /// flight, and a link at most `wire::server::CREDITS` requests.
     backlog: VecDeque<(Tag, Header, Request)>,
     standings: Standings,
-    /// What the control state had decided at the opening, if this disk was an older copy.
-    older_volumes: OlderVolumes,
+    min_seals: MinSeals,
     /// The records of each coded volume, as [`Reply::Room`] has them.
     records: std::collections::BTreeMap<crate::ids::VolumeId, [u32; 3]>,
     /// All guards are durable once the journal is, up to this sequence.

@@ -24,7 +24,7 @@ use super::journal::{self, Journal};
 use super::load::{LoadError, Loaded, copy_is_intact};
 use super::log::Log;
 use super::loss_mark::Marker;
-use super::older_data::{OlderData, OlderVolumes};
+use super::min_seal::MinSeals;
 use super::ops::Ops;
 use super::position::{Age, Position};
 use super::replay::{Logged, load};
@@ -53,8 +53,8 @@ pub struct OpenOptions {
     pub recorded: Position,
     /// An older position, as reported by [`OpenError::Older`], at which the disk may be used anyway.
     pub accepted: Option<Position>,
-    /// What was decided about each volume's data on the accepted copy.
-    pub volumes: OlderVolumes,
+    /// What the owners must know, if the disk is or was an older copy.
+    pub min_seals: MinSeals,
     /// Raise the disk to format 3, which older programs refuse. A disk of that format gets a log if it has room for one.
     pub upgrade: bool,
 }
@@ -212,10 +212,6 @@ impl Store {
         let has_bad_records = scanned.damaged();
         let found = loaded.position();
         let age = judge_age(&mut loaded, options, &mut findings)?;
-        if age == Age::Accepted && !options.volumes.is_empty() {
-            // The copy has lost completed writes, even if its machine has kept its power.
-            loss_mark::mark(io, options.boot, options.power)?;
-        }
         let power = read_power_cycle(io, &loaded, options)?;
         // A killed process may have left journal blocks in the device's cache. They must be durable before the pages
         // that reflect them are written.
@@ -237,7 +233,7 @@ impl Store {
         }
         let copy_lost = !copy_is_intact(io, &loaded.layout, &mut findings)?;
         let mut report = OpenReport::of(&loaded, &scanned, found);
-        let doubts = doubt_chunks(&loaded, &mut scanned, age, &options.volumes, &mut report);
+        let doubts = doubt_chunks(&loaded, &mut scanned, age, &mut report);
         // Add the findings after the chunk messages, because damaged records alone could fill the list.
         let room = DAMAGE_MAX - report.damage.len();
         let sentences = findings.kept.iter().take(room).map(ToString::to_string);
@@ -337,7 +333,7 @@ impl Store {
             flusher: Flusher::new(),
             background: Background::new(false),
             standings: Standings::default(),
-            older_volumes: options.volumes.clone(),
+            min_seals: options.min_seals.clone(),
             records: Default::default(),
             guard_need: 0,
             failed: None,
@@ -472,13 +468,7 @@ struct Doubts {
 }
 
 /// Marks the regions that a crash, damage or an older copy has left in doubt, and the chunks that may lack records.
-fn doubt_chunks(
-    loaded: &Loaded,
-    scanned: &mut Scanned,
-    age: Age,
-    volumes: &OlderVolumes,
-    report: &mut OpenReport,
-) -> Doubts {
+fn doubt_chunks(loaded: &Loaded, scanned: &mut Scanned, age: Age, report: &mut OpenReport) -> Doubts {
     let mut is_dropping = false;
     // If only records are damaged, the extent counts in the chunk table show which chunks are affected. All chunks
     // are in doubt if the tables may be outdated, or if there is a stray record, since other records may then be
@@ -520,10 +510,9 @@ fn doubt_chunks(
         if age == Age::Accepted {
             // Other replicas may be from other points in time: they are compared before any read.
             entry.in_doubt = u64::MAX;
-            let is_stale = volumes.get(&entry.chunk.key.volume) == Some(&OlderData::Stale);
-            if is_stale || entry.standing == Some(0) {
-                // An owner may count the replica as in sync, although it is stale now or was then: blocks for which it
-                // has no data are unknown.
+            if entry.standing == Some(0) {
+                // The replica was not in sync then, but may count as in sync from now on: blocks for which it has no
+                // data are unknown.
                 entry.suspect = u64::MAX;
             }
             // The replica was in sync then, and may have missed many writes since.

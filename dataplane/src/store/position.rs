@@ -32,6 +32,11 @@ impl Position {
     /// copies then count as older, even the newest one, whose position may not have been recorded.
     const LEAP: u64 = 1 << 32;
 
+    /// Whether the disk was ever used although it was below its recorded position.
+    pub fn has_leapt(self) -> bool {
+        self.checkpoint >= Self::LEAP
+    }
+
     /// The starting position for the next boot of a disk at this position.
     pub(super) fn next(self, recorded: Position, leaps: bool) -> Position {
         let step = if leaps { Self::LEAP } else { 1 };

@@ -11,18 +11,26 @@ use super::op_id::OpId;
 use super::ops::Step;
 use super::{Effect, Store};
 use crate::ids::{Generation, Version, VolumeId};
-use crate::replica::{Age, Held, Reply, Request, Sealed, Status};
+use crate::replica::{Age, Header, Held, Reply, Request, Sealed, Status};
 use crate::stamp::Stamp;
 
 impl Store {
+    /// Refuses the seal of an earlier owner, or of one that is below its [minimum](super::min_seal).
+    #[cold]
+    pub(super) fn admit_seal(&self, header: &Header, sealed: Option<u32>) -> Result<(), Status> {
+        if sealed.is_some_and(|sealed| header.generation.0 < sealed) {
+            return Err(Status::StaleGeneration);
+        }
+        match self.min_seals.get(&header.volume) {
+            Some(min_seal) if min_seal.refuses(header) => Err(Status::NoChunk),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn begin_seal(&mut self, id: OpId, out: &mut Vec<Effect>) {
         let header = self.ops[id].header;
         if self.ops[id].step == Step::Under {
             return self.answer_seal(id, out);
-        }
-        let older = self.older_volumes.get(&header.volume);
-        if older.is_some_and(|data| data.refuses(header.generation)) {
-            return self.refuse(id, Status::StaleGeneration, out);
         }
         let stamp = Stamp::unpack(header.stable);
         if stamp.is_set() && !self.has_format(id, FORMAT_STAMPS, out) {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use unibody_dataplane::ids::{DiskUuid, Generation, VolumeId};
 use unibody_dataplane::planted::{self, Bug};
-use unibody_dataplane::store::{OlderData, OlderVolumes, Position};
+use unibody_dataplane::store::{MinSeal, MinSeals, Position};
 
 use crate::ids::{disk_uuid, hex_u128, position};
 use crate::storage::owners::GENERATIONS_END;
@@ -104,27 +104,21 @@ impl State {
         }
     }
 
-    /// What the data of each volume is worth on the older copy of this disk that may be opened, if there is one. A replica
-    /// or column there counts only if an operator has accepted it, which has given its volume a new generation.
-    pub fn older_volumes(&self, disk: Disk) -> OlderVolumes {
-        if self.disks.get(&disk).is_none_or(|record| record.older.is_none()) {
-            return OlderVolumes::new();
+    /// What owners must know before they use this disk. Only one that is or was an older copy asks for anything, and it does
+    /// so for good, because nothing tells when the last owner has heard.
+    pub fn min_seals(&self, disk: Disk) -> MinSeals {
+        let record = self.disks.get(&disk);
+        if !record.is_some_and(|record| record.older.is_some() || record.position.has_leapt()) {
+            return MinSeals::new();
         }
-        let is_in_sync =
-            |slot: &Replica| slot.disk == disk && slot.state == ReplicaState::InSync && slot.boot != 0;
-        let counts = |volume: &Volume| {
-            let mut columns = volume.columns.all_locations();
-            volume.has_replica(is_in_sync)
-                || columns.any(|(location, _)| location.disk == disk && location.is_whole())
+        let min_seal = |volume: &Arc<Volume>| {
+            let min_seal = MinSeal {
+                generation: Generation(volume.generation),
+                stamp: volume.stamp,
+            };
+            (VolumeId(volume.id), min_seal)
         };
-        let data = |volume: &Volume| match counts(volume) {
-            true => OlderData::Accepted(Generation(volume.generation)),
-            false => OlderData::Stale,
-        };
-        let volumes = self.volumes.values();
-        volumes
-            .map(|volume| (VolumeId(volume.id), data(volume)))
-            .collect()
+        self.volumes.values().map(min_seal).collect()
     }
 
     /// Allows an older copy to be opened.
@@ -286,6 +280,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use unibody_dataplane::replica::Header;
+
     use super::*;
     use crate::fixtures::{create_volume, disk_up, position as at, state_with};
     use crate::{Command, FORMAT};
@@ -393,17 +389,29 @@ mod tests {
         }
     }
 
-    /// Such a volume keeps its generation, so its owner may still count the replica as in sync.
+    /// The volume `v` has a newer replica and keeps its generation. The volume `single` has only the accepted one.
     #[test]
-    fn a_volume_with_a_newer_replica_is_stale_on_a_copy_that_is_accepted_for_another() {
+    fn an_older_copy_refuses_the_earlier_configurations_at_each_opening() {
         let mut state = state();
         state.apply_all([create_volume("single", vec![vec![A]])]);
         state.volume_mut("single").unwrap().chunks.edit(0)[0].boot = 5;
-        assert_eq!(state.older_volumes(Disk(A)), OlderVolumes::new());
-        state.apply(&accept(&[])).unwrap();
-        let data = |name: &str| state.older_volumes(Disk(A))[&VolumeId(state.volumes[name].id)];
-        assert_eq!(data("v"), OlderData::Stale);
-        assert_eq!(data("single"), OlderData::Accepted(Generation(1)));
+        let seals = |state: &State| {
+            ["v", "single"].map(|name| Header {
+                volume: VolumeId(state.volumes[name].id),
+                generation: Generation(state.volumes[name].generation),
+                stable: state.volumes[name].stamp.pack(),
+            })
+        };
+        let earlier = seals(&state);
+        assert_eq!(state.min_seals(Disk(A)), MinSeals::new());
+        for command in [accept(&[]), up(A, 8, 9 + (1 << 32))] {
+            state.apply(&command).unwrap();
+            let min_seals = state.min_seals(Disk(A));
+            let is_refused = |seal: Header| min_seals[&seal.volume].refuses(&seal);
+            assert_eq!(earlier.map(is_refused), [true, true]);
+            assert_eq!(seals(&state).map(is_refused), [false, false]);
+            assert_eq!(state.min_seals(Disk(B)), MinSeals::new());
+        }
     }
 
     #[test]

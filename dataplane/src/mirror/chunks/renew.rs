@@ -88,6 +88,7 @@ impl Mirror {
                 self.seal(disk_no, out);
             }
         }
+        self.repeat_early_seals(out);
     }
 
     /// Sends requests that need not be held back any more. Requests to a disk that was lost meanwhile end

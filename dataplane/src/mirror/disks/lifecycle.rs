@@ -5,7 +5,7 @@ use crate::ids::DiskUuid;
 use crate::mirror::parts::chunk::ReplicaFault;
 use crate::mirror::parts::disk::FLUSH_SILENCES;
 use crate::mirror::parts::index::ChunkNo;
-use crate::mirror::parts::requests::Purpose;
+use crate::mirror::parts::requests::{Pending, Purpose};
 use crate::mirror::{Effect, Mirror, Phase, VolumeDisk};
 use crate::planted::{self, Bug};
 use crate::replica::{Request, Sealed, Status};
@@ -34,6 +34,7 @@ impl Mirror {
         let disk_no = usize::from(self.disks.place(uuid));
         self.disks[disk_no].up = false;
         self.disks[disk_no].abandoned = false;
+        self.disks[disk_no].knows_more = false;
         self.lose_disk(disk_no);
         self.drop_held(Some(disk_no), out);
         for i in 0..self.requests.places() {
@@ -58,6 +59,26 @@ impl Mirror {
         {
             let stamp = self.config.stamp;
             self.send(disk_no as u16, stamp.config, Purpose::Seal, Request::Seal, out);
+        }
+    }
+
+    /// A disk has refused a seal as below its [`MinSeal`](crate::store::MinSeal).
+    #[cold]
+    pub(super) fn seal_was_early(&mut self, seal: Pending, out: &mut Vec<Effect>) {
+        let disk_no = usize::from(seal.disk);
+        self.lose_disk(disk_no);
+        self.disks[disk_no].knows_more = true;
+        if (seal.generation, seal.incarnation) != (self.versions.generation(), self.config.stamp.config) {
+            self.repeat_early_seals(out);
+        }
+    }
+
+    /// Call this when the generation or the stamp has changed.
+    pub(in crate::mirror) fn repeat_early_seals(&mut self, out: &mut Vec<Effect>) {
+        for disk_no in 0..self.disks.len() {
+            if std::mem::take(&mut self.disks[disk_no].knows_more) && !self.disks[disk_no].abandoned {
+                self.seal(disk_no, out);
+            }
         }
     }
 

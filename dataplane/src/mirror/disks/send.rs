@@ -171,6 +171,7 @@ impl Mirror {
                     self.send_stamp(disk_no, out);
                     self.drop_replaced_columns(disk_no as u16, &sealed, out);
                 }
+                Some(Reply::Refused(Status::NoChunk)) => self.seal_was_early(pending, out),
                 Some(_) => {
                     self.counts.odd += 1;
                     // The disk cannot be sealed. Mark it lost, or its held requests would wait for ever.

@@ -43,6 +43,7 @@ impl Mirror {
         for disk_no in 0..self.disks.len() {
             self.send_stamp(disk_no, out);
         }
+        self.repeat_early_seals(out);
     }
 
     /// Sends the stamp to a sealed disk that lacks it.

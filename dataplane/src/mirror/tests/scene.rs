@@ -55,6 +55,8 @@ pub(super) struct Scene {
     pub(super) flushes: [u32; 3],
     /// Disks that a newer owner has sealed.
     pub(super) sealed_by_another: Vec<VolumeDisk>,
+    /// What the first disk asks of a seal.
+    pub(super) min_seal: Option<crate::store::MinSeal>,
     pub(super) done: Vec<(OpId, Result<(), OpError>, bool)>,
     pub(super) damage: Vec<Damage>,
     /// The stable version that each disk last received.
@@ -157,6 +159,7 @@ impl Scene {
             proposed: Vec::new(),
             flushes: [0; 3],
             sealed_by_another: Vec::new(),
+            min_seal: None,
             done: Vec::new(),
             heard: [Version::ZERO; 3],
             obeys: [Generation(0); 3],
@@ -296,6 +299,9 @@ impl Scene {
         }
         self.note_change(d, request);
         let reply = match request {
+            Request::Seal if d == 0 && self.min_seal.is_some_and(|min_seal| min_seal.refuses(&header)) => {
+                Reply::Refused(Status::NoChunk)
+            }
             Request::Seal => return None,
             Request::Map(_) if self.maps.is_some() => Reply::Map {
                 records: self.maps.unwrap_or_default()[d],

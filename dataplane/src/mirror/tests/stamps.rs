@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::stamp::Stamp;
+use crate::store::MinSeal;
 
 /// Commits a change with a new stamp. Returns the requests that carry it, which are not answered yet.
 fn renew(scene: &mut Scene, change: impl Fn(&mut VolumeConfig)) -> Vec<Effect> {
@@ -59,5 +60,36 @@ fn what_a_stale_replica_releases_is_acknowledged_only_after_the_stamp() {
         scene.out = stamps;
         scene.play();
         assert_eq!(scene.done, [(OpId(1), Ok(()), true)]);
+    }
+}
+
+/// If `is_in_flight` is true, the owner hears the news before the disk's refusal.
+#[test]
+fn a_seal_below_the_minimum_is_repeated_when_the_owner_has_caught_up() {
+    for (generations, is_in_flight) in [(0, false), (0, true), (1, false), (1, true)] {
+        let mut scene = Scene::new();
+        scene.out = renew(&mut scene, |_| {});
+        scene.play();
+        let mut next = scene.config.clone();
+        next.config += 1;
+        next.generation.0 += generations;
+        next.stamp.config += 1 - generations;
+        scene.min_seal = Some(MinSeal {
+            generation: next.generation,
+            stamp: next.stamp,
+        });
+        scene.undecided = true;
+        scene.disk_goes(1);
+        scene.mirror.disk_up(DiskUuid(1), true, &mut scene.out);
+        if !is_in_flight {
+            scene.play();
+        }
+        assert!(!scene.mirror.disks[0].sealed);
+        match generations {
+            0 => scene.mirror.reconfigured(next, &mut scene.out),
+            _ => scene.mirror.renewed(next, &mut scene.out),
+        }
+        scene.play();
+        assert!(scene.mirror.disks[0].sealed, "{generations} {is_in_flight}");
     }
 }

@@ -4,6 +4,7 @@
 use super::disk::*;
 use crate::ids::*;
 use crate::replica::Status;
+use crate::stamp::Stamp;
 use crate::store::entries::JOURNAL_HEADER;
 use crate::store::*;
 
@@ -242,7 +243,7 @@ fn a_damaged_copy_is_refused_and_supersedes_all_others_once_it_is_accepted() {
 }
 
 /// Opens an accepted copy, whose only replica had this standing, and which generation 2 has sealed.
-fn accept_copy(standing: u32, data: Option<OlderData>) -> (SimDisk, Store, OpenReport) {
+fn accept_copy(standing: u32, min_seal: Option<MinSeal>) -> (SimDisk, Store, OpenReport) {
     let (mut rig, _) = Rig::open(formatted(6 << 20, 64 << 10), 1);
     rig.ask(header(1, 0), Request::Seal);
     rig.ask(header(1, 0), Request::CreateChunk(chunk(0, 1)));
@@ -252,7 +253,7 @@ fn accept_copy(standing: u32, data: Option<OlderData>) -> (SimDisk, Store, OpenR
     let (image, found) = (rig.disk.live.clone(), rig.store.position());
     let (rig, _) = Rig::open(rig.disk, 2);
     let options = OpenOptions {
-        volumes: OlderVolumes::from_iter(data.map(|data| (chunk(0, 1).key.volume, data))),
+        min_seals: MinSeals::from_iter(min_seal.map(|min_seal| (VOLUME, min_seal))),
         ..known(rig.store.position(), Some(found))
     };
     let (disk, opened) = open(&image, &options);
@@ -260,23 +261,22 @@ fn accept_copy(standing: u32, data: Option<OlderData>) -> (SimDisk, Store, OpenR
     (disk, store, report)
 }
 
-/// An owner whose configuration lags must prefer every other replica to this one.
+/// Such an owner counts stale replicas as in sync, or has a guest that has seen later writes.
 #[test]
-fn a_replica_that_is_only_to_be_rebuilt_is_suspect_and_has_lost_its_power() {
-    let (_, store, report) = accept_copy(7, Some(OlderData::Stale));
-    assert!(report.suspect);
-    assert_ne!(store.power, options(100).power);
-}
-
-/// Its guest has seen later writes, and would go on with the old data until the owner hears of the new generation.
-#[test]
-fn an_accepted_copy_refuses_the_earlier_owner() {
-    let (disk, store, report) = accept_copy(7, Some(OlderData::Accepted(Generation(3))));
-    assert!(!report.suspect);
+fn an_older_copy_refuses_an_owner_until_it_knows_the_generation_and_the_stamp() {
+    let stamp = |config| Stamp { config, digest: 7 };
+    let min_seal = MinSeal {
+        generation: Generation(3),
+        stamp: stamp(5),
+    };
+    let (disk, store, _) = accept_copy(7, Some(min_seal));
     let mut rig = Rig::with(disk, store);
-    let refused = Reply::Refused(Status::StaleGeneration);
-    assert_eq!(rig.ask(header(2, 0), Request::Seal), refused);
-    assert!(matches!(rig.ask(header(3, 0), Request::Seal), Reply::Sealed(_)));
+    let mut seal = |generation, config| rig.ask(header(generation, stamp(config).pack().0), Request::Seal);
+    assert_eq!(seal(2, 5), Reply::Refused(Status::NoChunk));
+    assert_eq!(seal(3, 4), Reply::Refused(Status::NoChunk));
+    assert!(matches!(seal(3, 5), Reply::Sealed(_)));
+    let before_an_orphan_is_dropped = rig.ask(header(4, 0), Request::Seal);
+    assert!(matches!(before_an_orphan_is_dropped, Reply::Sealed(_)));
 }
 
 /// Such a replica may lack writes from long before the copy was taken.

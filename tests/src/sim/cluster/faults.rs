@@ -69,7 +69,7 @@ impl Cluster {
             cache_bytes: self.profile.base.cache_bytes,
             recorded,
             accepted,
-            volumes: self.raft.state.older_volumes(Disk(entry.uuid)),
+            min_seals: self.raft.state.min_seals(Disk(entry.uuid)),
             upgrade: !self.profile.base.has_old_disks(),
         };
         let (mut store, report) = match Store::open(&mut entry.disk, &options) {

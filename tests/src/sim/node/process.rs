@@ -124,7 +124,7 @@ impl World {
             recorded: entry.position,
             upgrade: !self.profile.has_old_disks(),
             accepted: self.control.disks[&Disk(entry.uuid)].older,
-            volumes: self.control.older_volumes(Disk(entry.uuid)),
+            min_seals: self.control.min_seals(Disk(entry.uuid)),
         };
         let opened = Store::open(&mut entry.disk, &options);
         let blown = entry.disk.blown();
