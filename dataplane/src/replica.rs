@@ -379,7 +379,7 @@ impl Request {
 pub enum Status {
     /// The sender is no longer the owner, or has not sealed the disk.
     StaleGeneration,
-    /// The replica is not here: the owner's map is old, or the disk lost it.
+    /// The replica is not here: the owner's map is old, or the disk lost it. A seal gets this if the owner's map is too old.
     NoChunk,
     /// No room; nothing was changed.
     NoSpace,

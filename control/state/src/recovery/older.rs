@@ -20,7 +20,7 @@ use unibody_dataplane::store::{MinSeal, MinSeals, Position};
 
 use crate::ids::{disk_uuid, hex_u128, position};
 use crate::storage::owners::GENERATIONS_END;
-use crate::{Applied, Disk, Refused, Replica, ReplicaState, State, Volume};
+use crate::{Applied, Disk, FORMAT_WITH_SAFE_DEFAULTS, Refused, Replica, ReplicaState, State, Volume};
 
 /// An older copy of a disk that a node has found. Commands that contain it are refused if the disk was opened since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,8 +104,8 @@ impl State {
         }
     }
 
-    /// What owners must know before they use this disk. Only one that is or was an older copy asks for anything, and it does
-    /// so for good, because nothing tells when the last owner has heard.
+    /// What owners must know before they use this disk. Only one that was ever found below its position asks for anything, and
+    /// it does so for good, because nothing tells when the last owner has heard.
     pub fn min_seals(&self, disk: Disk) -> MinSeals {
         let record = self.disks.get(&disk);
         if !record.is_some_and(|record| record.older.is_some() || record.position.has_leapt()) {
@@ -225,10 +225,14 @@ impl State {
                 }
             });
         });
+        let skips_a_generation = self.format >= FORMAT_WITH_SAFE_DEFAULTS;
         self.volumes.change_each(affected, |volume| {
             let volume = Arc::make_mut(volume);
             volume.config += 1;
-            volume.generation += 1;
+            match skips_a_generation {
+                true => volume.end_generation(),
+                false => volume.generation += 1,
+            }
             volume.instance = salt ^ u128::from(volume.id);
             volume.doubt_snapshots();
             let config = volume.config;
@@ -381,7 +385,8 @@ mod tests {
             state.apply(&accept(&[(B, 6)])).unwrap();
             assert_eq!(slots(&state), [ReplicaState::InSync, ReplicaState::Stale]);
             let volume = &state.volumes["v"];
-            assert!(volume.generation > generation && volume.instance != 1);
+            assert_eq!(volume.generation, generation + 2, "its owner sees no renewal");
+            assert_ne!(volume.instance, 1);
             assert_eq!(
                 volume.chunks[0][1].incarnation, volume.config,
                 "the replica is created again"
