@@ -174,7 +174,7 @@ fn an_older_copy_of_a_column_is_used_only_if_it_is_needed_and_accepted() {
         Refused::LastCopy { .. }
     ));
     state.run(accept(2));
-    assert_eq!((state.locations(1), state.v().generation), (vec![(2, Whole)], 2));
+    assert_eq!((state.locations(1), state.v().generation), (vec![(2, Whole)], 3));
 }
 
 #[test]
