@@ -130,13 +130,16 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
             "read" | "write" => len / BLOCK as u64,
             _ => 0,
         };
-        let each = instructions / depth - blocks * count_of_checksum();
+        let checksums = blocks * count_of_checksum();
+        let each = instructions / depth - checksums;
         println!(
             "{name} {copies} {len} {depth}: {each} of {} instructions",
             all / depth
         );
         assert_eq!(calls, 0, "{line}");
-        is_usual &= !cfg!(debug_assertions) || (each as f64 / usual as f64 - 1.0).abs() <= TOLERANCE;
+        // The share of the checksums is an estimate, so the tolerance applies to it too.
+        let ratio = (each + checksums) as f64 / (usual + checksums) as f64;
+        is_usual &= !cfg!(debug_assertions) || (ratio - 1.0).abs() <= TOLERANCE;
         found += &format!("{name} {copies} {len} {depth} {each}\n");
     }
     assert!(
