@@ -26,7 +26,9 @@ fn verify(cluster: &Cluster, volume: &str, seed: &str) {
 /// Starts a VM with the built-in guest, which writes its disk.
 fn start_guest(cluster: &Cluster, node: usize, name: &str) {
     cluster.create_volume(name);
-    cluster.run(1, &["vm", "define", &cluster.definition(name, "64M")]);
+    // The guest obeys only QEMU's power button.
+    let definition = cluster.definition(name, "64M");
+    cluster.run(1, &["vm", "define", &definition, "--vmm", "qemu"]);
     cluster.start_vm(node, name).unwrap();
     assert_eq!(cluster.guest_says(name), "wrote");
 }
