@@ -93,10 +93,6 @@ impl Store {
 
     /// Validates a request, and returns what it works on.
     #[inline(always)]
-    #[expect(
-        clippy::too_many_lines,
-        reason = "it is one table with the rules for each kind of request, on the path of all"
-    )]
     fn judge(&mut self, header: &Header, request: &Request) -> Result<Claim, Status> {
         let volume = self.tables.volume(header.volume);
         let sealed = volume.map(|v| self.tables.volumes[v as usize].entry.sealed);
