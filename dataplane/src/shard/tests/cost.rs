@@ -81,16 +81,18 @@ fn count(work: impl FnOnce()) -> (u64, u64, u64) {
     SEEN.get()
 }
 
-/// The instructions that count in the checksum of one block. Older processors have none of our kernels for that, and the library's
-/// code has long stretches without a vector instruction.
-fn count_of_checksum() -> u64 {
+/// How many more instructions count in the checksum of one block than in [`COUNTS`]. Older processors have none of our kernels
+/// for that, and the library's code has long stretches without a vector instruction.
+fn excess_of_checksum() -> u64 {
+    /// The share of our kernels in the recorded counts: 68 for each further block of a read, and 99 of a write.
+    const RECORDED: u64 = 80;
     if is_x86_feature_detected!("vpclmulqdq") || is_x86_feature_detected!("avx512f") {
         return 0;
     }
     let sum = || _ = std::hint::black_box(Crc::U.of(std::hint::black_box(&[1; BLOCK])));
     // The first call prepares the tables.
     sum();
-    count(sum).0
+    count(sum).0.saturating_sub(RECORDED)
 }
 
 #[test]
@@ -130,15 +132,13 @@ fn a_request_takes_its_usual_instructions_and_no_system_call() {
             "read" | "write" => len / BLOCK as u64,
             _ => 0,
         };
-        let checksums = blocks * count_of_checksum();
-        let each = instructions / depth - checksums;
+        let each = instructions / depth - blocks * excess_of_checksum();
         println!(
             "{name} {copies} {len} {depth}: {each} of {} instructions",
             all / depth
         );
         assert_eq!(calls, 0, "{line}");
-        // The share of the checksums is an estimate, so the tolerance applies to it too.
-        let ratio = (each + checksums) as f64 / (usual + checksums) as f64;
+        let ratio = each as f64 / usual as f64;
         is_usual &= !cfg!(debug_assertions) || (ratio - 1.0).abs() <= TOLERANCE;
         found += &format!("{name} {copies} {len} {depth} {each}\n");
     }
