@@ -85,7 +85,7 @@ impl Keying<'static> {
 pub(super) fn follow(
     name: &str,
     disk: &mut OpenDisk,
-    known: &KnownDisks,
+    known: KnownDisks<'_>,
     new_disks: NewDisks,
 ) -> Result<(), DiskError> {
     let Some(blocks) = disk.blocks().filter(|_| new_disks != NewDisks::Plain) else {
@@ -95,7 +95,7 @@ pub(super) fn follow(
     let (None, Ok(uuid)) = (Label::find(blocks), Store::identify(blocks)) else {
         return Ok(());
     };
-    if known.contains_key(&uuid) {
+    if known(uuid).is_some() {
         return Ok(());
     }
     match (peek::past(blocks), new_disks) {

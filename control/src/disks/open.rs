@@ -112,7 +112,7 @@ pub(crate) fn open(
     spec: &DiskSpec,
     cache_bytes: usize,
     faults: bool,
-    known: &KnownDisks,
+    known: KnownDisks<'_>,
     keying: Keying<'_>,
 ) -> Result<Opened, DiskError> {
     let mut disk = OpenDisk::open(&spec.backend)?;
@@ -155,7 +155,7 @@ pub(crate) fn open(
     };
     // The power cycle is written to the disk if a flush fails during recovery, so the salt must be known before.
     let uuid = Store::identify(blocks).map_err(|source| unusable(None, source))?;
-    let known = known.get(&uuid).cloned().unwrap_or_default();
+    let known = known(uuid).unwrap_or_default();
     // VFIO may switch a device off when its process ends.
     let power = if memory || info.kind == DiskKind::Spdk && info.volatile_cache {
         PowerId(random())

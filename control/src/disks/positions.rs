@@ -40,12 +40,12 @@ pub(crate) struct Known {
     pub(crate) recorded: Position,
     /// The position of the older copy that an operator has accepted, if any.
     pub(crate) accepted: Option<Position>,
-    /// What the owners must know, if the disk is or was an older copy.
+    /// What the owners must know, if the disk was ever found below its position.
     pub(crate) min_seals: MinSeals,
 }
 
-/// What the node knows about each disk.
-pub(crate) type KnownDisks = BTreeMap<DiskUuid, Known>;
+/// Tells what the node knows about a disk, and `None` for one that is new to the cluster.
+pub(crate) type KnownDisks<'a> = &'a dyn Fn(DiskUuid) -> Option<Known>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -71,22 +71,17 @@ struct AbsentKnowledge {
 type LastOwners = BTreeMap<u32, (u32, u32)>;
 
 impl Saved {
-    /// What the node knows about all disks: the saved positions, combined with the control state.
-    pub(crate) fn known(&self, state: &State) -> KnownDisks {
-        let known = |(disk, record): (&Disk, &unibody_state::DiskRecord)| {
-            let saved = self
-                .disks
-                .get(disk)
-                .map(|&(checkpoint, journal)| Position { checkpoint, journal });
-            let known = Known {
-                salt: record.distrust,
-                recorded: record.position.max(saved.unwrap_or_default()),
-                accepted: record.older,
-                min_seals: state.min_seals(*disk),
-            };
-            (disk.0, known)
-        };
-        state.disks.iter().map(known).collect()
+    /// What the node knows about a disk: its saved position, combined with the control state.
+    pub(crate) fn known(&self, state: &State, uuid: DiskUuid) -> Option<Known> {
+        let disk = Disk(uuid);
+        let record = state.disks.get(&disk)?;
+        let (checkpoint, journal) = self.disks.get(&disk).copied().unwrap_or_default();
+        Some(Known {
+            salt: record.distrust,
+            recorded: record.position.max(Position { checkpoint, journal }),
+            accepted: record.older,
+            min_seals: state.min_seals(disk),
+        })
     }
 }
 
@@ -358,7 +353,8 @@ mod tests {
         state.apply(&Command::UseFormat { format: FORMAT }).unwrap();
         let up = |position| disk_up(disk, 1, position);
         state.apply(&up(at(5))).unwrap();
-        let known = |dir: &Path, state: &State| Positions::open(dir).saved.known(state)[&disk].recorded;
+        let known =
+            |dir: &Path, state: &State| Positions::open(dir).saved.known(state, disk).unwrap().recorded;
         assert_eq!(known(dir.path(), &state), at(5));
         let mut positions = Positions::open(dir.path());
         positions.save_closed(vec![(disk, at(9))]);
@@ -390,10 +386,8 @@ mod tests {
         save();
         fs::create_dir(&late).unwrap();
         save();
-        assert_eq!(
-            Positions::open(&late).saved.known(&state_with([disk]))[&disk].recorded,
-            at(9)
-        );
+        let known = Positions::open(&late).saved.known(&state_with([disk]), disk);
+        assert_eq!(known.unwrap().recorded, at(9));
     }
 
     #[test]

@@ -239,7 +239,8 @@ impl Disks {
                 masters: &|is_new| keys::masters(&store, is_new, is_kept),
                 new_disks: NewDisks::of(&state),
             };
-            let opened = disks::open(&name, &spec, cache, faults, &kept.known(&state), keying);
+            let known = |uuid| kept.known(&state, uuid);
+            let opened = disks::open(&name, &spec, cache, faults, &known, keying);
             Some(opened.inspect(|opened| keys::note_encrypted(&store, opened)))
         }
     }

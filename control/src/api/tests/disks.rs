@@ -215,7 +215,7 @@ fn a_disk_records_which_of_its_replicas_are_in_sync() {
                 &spec,
                 1 << 20,
                 false,
-                &Default::default(),
+                &|_| None,
                 crate::disks::Keying::PLAIN,
             );
             let replicas = opened.map(|opened| opened.contents.replicas).unwrap_or_default();

@@ -524,8 +524,6 @@ format!("the node's directory was restored from a backup: {updated} volumes cont
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use unibody_dataplane::ids::{Generation, VolumeId};
     use unibody_state::NodeId;
     use unibody_state::fixtures::state_with;
@@ -542,7 +540,7 @@ mod tests {
             &disk.spec,
             1 << 20,
             false,
-            &BTreeMap::new(),
+            &|_| None,
             crate::disks::Keying::PLAIN,
         )
         .unwrap();
