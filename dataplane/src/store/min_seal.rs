@@ -1,4 +1,4 @@
-//! Keeps owners with an outdated configuration away from a disk that was once an older copy of itself.
+//! Keeps owners with an outdated configuration away from a disk that was once an older copy of itself, or lost its newest checkpoint.
 //!
 //! The control state has marked the copy's replicas stale, or has accepted their old data under a new generation. An owner on
 //! another node may hear that only later, and would trust them. So the disk refuses its seal until it has heard.

@@ -53,7 +53,7 @@ pub struct OpenOptions {
     pub recorded: Position,
     /// An older position, as reported by [`OpenError::Older`], at which the disk may be used anyway.
     pub accepted: Option<Position>,
-    /// What the owners must know, if the disk is or was an older copy.
+    /// What the owners must know, if the disk was ever found below its position.
     pub min_seals: MinSeals,
     /// Raise the disk to format 3, which older programs refuse. A disk of that format gets a log if it has room for one.
     pub upgrade: bool,

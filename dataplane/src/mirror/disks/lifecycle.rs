@@ -34,7 +34,7 @@ impl Mirror {
         let disk_no = usize::from(self.disks.place(uuid));
         self.disks[disk_no].up = false;
         self.disks[disk_no].abandoned = false;
-        self.disks[disk_no].knows_more = false;
+        self.disks[disk_no].has_early_seal = false;
         self.lose_disk(disk_no);
         self.drop_held(Some(disk_no), out);
         for i in 0..self.requests.places() {
@@ -67,7 +67,7 @@ impl Mirror {
     pub(super) fn seal_was_early(&mut self, seal: Pending, out: &mut Vec<Effect>) {
         let disk_no = usize::from(seal.disk);
         self.lose_disk(disk_no);
-        self.disks[disk_no].knows_more = true;
+        self.disks[disk_no].has_early_seal = true;
         if (seal.generation, seal.incarnation) != (self.versions.generation(), self.config.stamp.config) {
             self.repeat_early_seals(out);
         }
@@ -76,7 +76,7 @@ impl Mirror {
     /// Call this when the generation or the stamp has changed.
     pub(in crate::mirror) fn repeat_early_seals(&mut self, out: &mut Vec<Effect>) {
         for disk_no in 0..self.disks.len() {
-            if std::mem::take(&mut self.disks[disk_no].knows_more) && !self.disks[disk_no].abandoned {
+            if std::mem::take(&mut self.disks[disk_no].has_early_seal) && !self.disks[disk_no].abandoned {
                 self.seal(disk_no, out);
             }
         }

@@ -77,7 +77,7 @@ pub(crate) struct Disk {
     /// The disk is sealed, and a seal with the next generation is in flight (`renew`).
     pub(crate) resealing: bool,
     /// The disk has refused the seal, because it knows a later generation or stamp than this owner.
-    pub(crate) knows_more: bool,
+    pub(crate) has_early_seal: bool,
     /// The configuration of the stamp that it has, and whether requests wait for a later one (`stamps`).
     pub(crate) stamp: u32,
     pub(crate) awaits_stamp: bool,
@@ -144,7 +144,7 @@ impl Disk {
             up: false,
             sealed: false,
             resealing: false,
-            knows_more: false,
+            has_early_seal: false,
             stamp: 0,
             awaits_stamp: false,
             avoided_until: 0,
