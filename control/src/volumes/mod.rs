@@ -1,6 +1,7 @@
 //! Requests and background work on volumes. A node by itself and a cluster are each an [`AnyNode`], and share all the rest.
 
 pub(crate) mod backups;
+pub(crate) mod bases;
 pub(crate) mod copies;
 pub(crate) mod layout;
 pub(crate) mod recovery_key;

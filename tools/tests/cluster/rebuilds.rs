@@ -1,5 +1,6 @@
 //! The rebuild of a disk that fails on a node that answers.
 
+use serde_json::Value;
 use unibody_harness::{each, stamps};
 
 use super::*;
@@ -34,5 +35,22 @@ fn a_failed_disk_is_rebuilt_long_before_it_counts_as_lost_also_across_an_electio
     cluster.run(3, &["disk", "return", &disk]);
     cluster.wait_until_healthy();
     stamps(&cluster.attach(1, "v"), "--verify-only", "1", "200M");
+    cluster.end();
+}
+
+#[test]
+fn a_new_clone_is_degraded_until_its_base_has_all_copies_again() {
+    let mut cluster = with_volume(Plan::with(&["--out-after", "3600"]).start(3, 3));
+    stamps(&cluster.attach(1, "v"), "--fill", "1", "4M");
+    let is_degraded = |status: &Value| each(&status["volumes"]).all(|one| one["state"] == "degraded");
+    cluster.kill(3);
+    cluster.wait(1, "the base is degraded", is_degraded);
+    // The clone's own copies are all on the two nodes that are left.
+    cluster.run(1, &["volume", "clone", "v", "c"]);
+    cluster.wait(1, "the clone is degraded too", |status| {
+        each(&status["volumes"]).count() == 2 && is_degraded(status)
+    });
+    cluster.restart(3);
+    cluster.wait_whole(1);
     cluster.end();
 }

@@ -227,8 +227,12 @@ fn clones_outlive_their_image_and_the_last_one_frees_it() {
     node.run(&["disk", "fail", &scene.disks[0]]);
     check(&scene.place, &node, &["c2"], &image);
     check(&scene.place, &node, &["d"], &deep);
+    node.run(&["volume", "clone", "d", "late"]);
+    node.wait("a clone without a copy on that disk is degraded too", |status| {
+        each(&status["volumes"]).any(|one| one["name"] == "late" && one["state"] == "degraded")
+    });
     node.run(&["disk", "return", &scene.disks[0]]);
-    for name in ["c2", "d"] {
+    for name in ["late", "c2", "d"] {
         when_unused(&node, &["volume", "delete", name]);
     }
     node.wait("all space is free", |status| {

@@ -248,7 +248,10 @@ fn volumes(state: &State, reported: &mut Reported) -> Vec<VolumeSummary> {
         crate::volumes::salvage::describe(state, &outage, &mut summary.volume);
         summary
     };
-    state.volumes.iter().map(summary).collect()
+    let mut summaries: Vec<VolumeSummary> = state.volumes.iter().map(summary).collect();
+    let statuses = summaries.iter_mut().map(|summary| &mut summary.volume);
+    crate::volumes::bases::inherit_states(state, statuses.collect());
+    summaries
 }
 
 /// Summarises a volume with the status that its owner reports, or else with the status that the control state implies.
