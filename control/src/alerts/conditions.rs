@@ -234,12 +234,15 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
     let lost = named(&|one| {
         one.volume.unreadable.is_some() || matches!(&*one.volume.state, "unavailable" | "failed")
     });
+    // The alert names the base, and not its many clones.
+    let has_own_state =
+        |one: &VolumeSummary, state| one.volume.state == state && one.volume.degraded_base.is_none();
     let waiting = named(&|one| {
-        one.volume.state == "degraded"
+        has_own_state(one, "degraded")
             || one.volume.reason.is_some()
             || one.owner.as_ref().is_some_and(is_silent)
     });
-    let healing = named(&|one| one.volume.state == "healing");
+    let healing = named(&|one| has_own_state(one, "healing"));
     let why = status.volumes.iter().find_map(|one| {
         Some(format!(
             "Volume {}: {}",

@@ -90,7 +90,7 @@ impl Alone {
         for volume in &mut status.volumes {
             crate::volumes::salvage::describe(state, &outage, volume);
         }
-        crate::volumes::bases::inherit_states(state, status.volumes.iter_mut().collect());
+        crate::volumes::bases::inherit_states(state, &outage, status.volumes.iter_mut().collect());
         let ending = self.agent.volumes.ending();
         let hanging = ending
             .iter()

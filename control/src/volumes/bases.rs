@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use unibody_client::status::VolumeStatus;
 use unibody_state::State;
 
-/// How badly a served volume lacks copies, from best to worst.
+use super::salvage::Outage;
+
+/// How badly a volume lacks copies, from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lack {
     Healing,
@@ -29,20 +31,34 @@ impl Lack {
     }
 }
 
+/// What a volume lacks, and whether some of its data may have only one copy. If no owner serves it, the control state tells.
+fn lack_of_base(state: &State, outage: &Outage, status: &VolumeStatus) -> Option<(Lack, bool)> {
+    if status.is_served() {
+        return Some((Lack::of(status)?, status.chunks_with_one_copy.is_some()));
+    }
+    let volume = state.volumes.get(&status.name)?;
+    let lacks_copy = !volume.is_full() || volume.is_on(|disk| outage.away.contains_key(&disk));
+    lacks_copy.then_some((Lack::Degraded, true))
+}
+
 /// Gives each served clone the worst state among itself and its bases. `statuses` are those of all volumes.
-pub(crate) fn inherit_states(state: &State, statuses: Vec<&mut VolumeStatus>) {
-    let mut lacking = BTreeMap::new();
-    for status in &statuses {
-        if let Some(lack) = Lack::of(status) {
-            let has_one_copy = status.chunks_with_one_copy.is_some();
-            lacking.insert(status.name.clone(), (lack, has_one_copy));
-        }
+pub(crate) fn inherit_states(state: &State, outage: &Outage, statuses: Vec<&mut VolumeStatus>) {
+    let lacking: BTreeMap<_, _> = statuses
+        .iter()
+        .filter_map(|status| Some((status.name.clone(), lack_of_base(state, outage, status)?)))
+        .collect();
+    if lacking.is_empty() {
+        return;
     }
     for status in statuses.into_iter().filter(|status| status.is_served()) {
-        let bases = state.with_bases(&status.name).skip(1);
-        for &(lack, has_one_copy) in Vec::from_iter(bases.filter_map(|(name, _)| lacking.get(name))) {
+        let name = status.name.clone();
+        for (base, _) in state.with_bases(&name).skip(1) {
+            let Some(&(lack, has_one_copy)) = lacking.get(base) else {
+                continue;
+            };
             if Some(lack) > Lack::of(status) {
                 status.state = lack.state().into();
+                status.degraded_base = Some(base.into());
             }
             if let Some(layout) = &mut status.layout {
                 layout.survives = layout.survives.min(u32::from(!has_one_copy));
@@ -59,7 +75,7 @@ mod tests {
     use super::*;
 
     /// The statuses of a base, its clone, and a clone of that, whose owners report these states.
-    fn inherited(reported: [&str; 3]) -> [VolumeStatus; 3] {
+    fn inherited(reported: [&str; 3], is_disk_away: bool) -> [VolumeStatus; 3] {
         let mut fixture = Fixture::new();
         for (base, clone) in [("v", "clone"), ("clone", "nested")] {
             fixture.take(base, "a").unwrap();
@@ -75,7 +91,13 @@ mod tests {
             })),
             ..VolumeStatus::default()
         });
-        inherit_states(&fixture.state, statuses.iter_mut().collect());
+        let mut outage = Outage::default();
+        if is_disk_away {
+            let mut disks = fixture.state.disks.keys();
+            let disk = disks.find(|&&disk| fixture.state.volumes["v"].is_on(|other| other == disk));
+            outage.away.insert(*disk.unwrap(), String::new());
+        }
+        inherit_states(&fixture.state, &outage, statuses.iter_mut().collect());
         statuses
     }
 
@@ -97,18 +119,29 @@ mod tests {
                 ["degraded", "offline", "unavailable"],
             ),
         ] {
-            assert_eq!(inherited(reported).map(|status| status.state), expected);
+            assert_eq!(inherited(reported, false).map(|status| status.state), expected);
+        }
+        let causes = inherited(["healing", "degraded", "healthy"], false).map(|status| status.degraded_base);
+        assert_eq!(causes, [None, None, Some("clone".into())]);
+    }
+
+    #[test]
+    fn a_base_without_an_owner_is_judged_by_its_disks() {
+        for base in ["offline", "attaching", "unavailable"] {
+            let clone = |is_disk_away| {
+                inherited([base, "healthy", "healthy"], is_disk_away)[1]
+                    .state
+                    .clone()
+            };
+            assert_eq!([false, true].map(clone), ["healthy", "degraded"], "{base}");
         }
     }
 
     #[test]
     fn a_clone_survives_no_more_failures_than_its_bases() {
         let survives = |base| {
-            inherited([base, "healthy", "healthy"])[2]
-                .layout
-                .as_ref()
-                .unwrap()
-                .survives
+            let [.., nested] = inherited([base, "healthy", "healthy"], false);
+            nested.layout.unwrap().survives
         };
         assert_eq!(["healthy", "healing", "degraded"].map(survives), [2, 1, 0]);
     }

@@ -75,7 +75,7 @@ fn healthy(client: &Client) -> Result<ClusterStatus> {
         .volumes
         .iter()
         .map(|volume| &volume.volume)
-        .find(|volume| volume.state != "healthy")
+        .find(|volume| volume.state != "healthy" && volume.degraded_base.is_none())
     {
         bail!("volume {} is {}", volume.name, volume.state);
     }

@@ -439,7 +439,10 @@ fn volume_row(v: &VolumeStatus) -> Vec<String> {
         healing += &format!("{comma}{} stale chunks", v.stale);
     }
     if healing.is_empty() {
-        healing.push('-');
+        healing = match &v.degraded_base {
+            Some(base) => format!("its base {base}"),
+            None => "-".into(),
+        };
     }
     vec![
         v.name.clone(),

@@ -230,7 +230,7 @@ impl World {
         let unhealthy = |w: &World| {
             Vec::from_iter(
                 each(&w.status["volumes"])
-                    .filter(|volume| volume["state"] != "healthy")
+                    .filter(|volume| volume["state"] != "healthy" && volume["degraded_base"].is_null())
                     .cloned(),
             )
         };

@@ -1,6 +1,5 @@
 //! The rebuild of a disk that fails on a node that answers.
 
-use serde_json::Value;
 use unibody_harness::{each, stamps};
 
 use super::*;
@@ -42,13 +41,18 @@ fn a_failed_disk_is_rebuilt_long_before_it_counts_as_lost_also_across_an_electio
 fn a_new_clone_is_degraded_until_its_base_has_all_copies_again() {
     let mut cluster = with_volume(Plan::with(&["--out-after", "3600"]).start(3, 3));
     stamps(&cluster.attach(1, "v"), "--fill", "1", "4M");
-    let is_degraded = |status: &Value| each(&status["volumes"]).all(|one| one["state"] == "degraded");
     cluster.kill(3);
-    cluster.wait(1, "the base is degraded", is_degraded);
+    cluster.wait(1, "the base is degraded", |status| {
+        status["volumes"][0]["state"] == "degraded"
+    });
     // The clone's own copies are all on the two nodes that are left.
     cluster.run(1, &["volume", "clone", "v", "c"]);
     cluster.wait(1, "the clone is degraded too", |status| {
-        each(&status["volumes"]).count() == 2 && is_degraded(status)
+        let mut clone = each(&status["volumes"]).filter(|one| one["name"] == "c");
+        clone.any(|one| one["state"] == "degraded" && one["in_sync"] == one["replicas"])
+    });
+    wait_until("the list names the base", || {
+        cluster.run(1, &["volume", "list"]).contains("its base v")
     });
     cluster.restart(3);
     cluster.wait_whole(1);

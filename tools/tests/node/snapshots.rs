@@ -229,7 +229,8 @@ fn clones_outlive_their_image_and_the_last_one_frees_it() {
     check(&scene.place, &node, &["d"], &deep);
     node.run(&["volume", "clone", "d", "late"]);
     node.wait("a clone without a copy on that disk is degraded too", |status| {
-        each(&status["volumes"]).any(|one| one["name"] == "late" && one["state"] == "degraded")
+        let mut late = each(&status["volumes"]).filter(|one| one["name"] == "late");
+        late.any(|one| one["state"] == "degraded" && one["in_sync"] == one["replicas"])
     });
     node.run(&["disk", "return", &scene.disks[0]]);
     for name in ["late", "c2", "d"] {

@@ -250,7 +250,7 @@ fn volumes(state: &State, reported: &mut Reported) -> Vec<VolumeSummary> {
     };
     let mut summaries: Vec<VolumeSummary> = state.volumes.iter().map(summary).collect();
     let statuses = summaries.iter_mut().map(|summary| &mut summary.volume);
-    crate::volumes::bases::inherit_states(state, statuses.collect());
+    crate::volumes::bases::inherit_states(state, &outage, statuses.collect());
     summaries
 }
 
