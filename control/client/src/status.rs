@@ -168,7 +168,7 @@ pub struct VolumeStatus {
     /// `offline`.
     #[serde(default)]
     pub state: String,
-    /// The base because of which a clone is `degraded` or `healing`. Its other fields count only its own copies.
+    /// The base because of which a clone is `degraded` or `healing`. Its counts of copies are only about its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub degraded_base: Option<String>,
     /// Why the volume is not served although it should be. The node keeps trying.

@@ -1,5 +1,7 @@
 //! What is wrong in a cluster, as a pure function. The web console and the alerts share it.
 
+use std::collections::BTreeSet;
+
 use unibody_client::alerts::Condition;
 use unibody_client::alerts::Severity::{self, Critical, Notice, Warning};
 use unibody_client::api::{ClusterStatus, DiskSummary, VolumeSummary};
@@ -234,15 +236,21 @@ fn of_volumes(status: &ClusterStatus) -> (Option<Condition>, Option<Condition>) 
     let lost = named(&|one| {
         one.volume.unreadable.is_some() || matches!(&*one.volume.state, "unavailable" | "failed")
     });
-    // The alert names the base, and not its many clones.
-    let has_own_state =
-        |one: &VolumeSummary, state| one.volume.state == state && one.volume.degraded_base.is_none();
+    // The alert names the base, and not its many clones. A base without an owner has no such state itself.
+    let causes_of = |state: &str| -> BTreeSet<&str> {
+        let volumes = status.volumes.iter().map(|one| &one.volume);
+        volumes
+            .filter(|volume| volume.state == state)
+            .map(|volume| volume.degraded_base.as_deref().unwrap_or(&volume.name))
+            .collect()
+    };
+    let (degraded, healing) = (causes_of("degraded"), causes_of("healing"));
     let waiting = named(&|one| {
-        has_own_state(one, "degraded")
+        degraded.contains(&*one.volume.name)
             || one.volume.reason.is_some()
             || one.owner.as_ref().is_some_and(is_silent)
     });
-    let healing = named(&|one| has_own_state(one, "healing"));
+    let healing = Vec::from_iter(healing);
     let why = status.volumes.iter().find_map(|one| {
         Some(format!(
             "Volume {}: {}",
@@ -548,4 +556,41 @@ pub(crate) fn of_settings(state: &State, now: u64) -> Vec<Condition> {
         }));
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text of the alert about a base in this state, and two clones that have taken `inherited` from it.
+    fn alert(base: &str, inherited: &str) -> String {
+        let volume = |name: &str, state: &str| VolumeSummary {
+            volume: VolumeStatus {
+                name: name.into(),
+                state: state.into(),
+                degraded_base: (name != "base").then(|| "base".into()),
+                ..VolumeStatus::default()
+            },
+            ..VolumeSummary::default()
+        };
+        let status = ClusterStatus {
+            volumes: vec![
+                volume("base", base),
+                volume("c1", inherited),
+                volume("c2", inherited),
+            ],
+            ..ClusterStatus::default()
+        };
+        let (_, degraded) = of_volumes(&status);
+        degraded.expect("there should be an alert").text
+    }
+
+    #[test]
+    fn the_alert_names_the_base_and_not_its_clones_also_if_no_owner_serves_it() {
+        assert_eq!(alert("healing", "healing"), "Volumes: base");
+        for base in ["degraded", "offline", "attaching"] {
+            let text = alert(base, "degraded");
+            assert!(text.ends_with("can take it. Volumes: base"), "{base}: {text}");
+        }
+    }
 }

@@ -37,7 +37,8 @@ fn lack_of_base(state: &State, outage: &Outage, status: &VolumeStatus) -> Option
         return Some((Lack::of(status)?, status.chunks_with_one_copy.is_some()));
     }
     let volume = state.volumes.get(&status.name)?;
-    let lacks_copy = !volume.is_full() || volume.is_on(|disk| outage.away.contains_key(&disk));
+    let is_unreachable = |disk| outage.away.contains_key(&disk) || outage.uncertain.contains_key(&disk);
+    let lacks_copy = !volume.is_full() || volume.is_on(is_unreachable);
     lacks_copy.then_some((Lack::Degraded, true))
 }
 
@@ -74,8 +75,16 @@ mod tests {
 
     use super::*;
 
+    /// How one disk of the base is.
+    #[derive(Clone, Copy)]
+    enum Reach {
+        Online,
+        Uncertain,
+        Away,
+    }
+
     /// The statuses of a base, its clone, and a clone of that, whose owners report these states.
-    fn inherited(reported: [&str; 3], is_disk_away: bool) -> [VolumeStatus; 3] {
+    fn inherited(reported: [&str; 3], reach: Reach) -> [VolumeStatus; 3] {
         let mut fixture = Fixture::new();
         for (base, clone) in [("v", "clone"), ("clone", "nested")] {
             fixture.take(base, "a").unwrap();
@@ -92,10 +101,18 @@ mod tests {
             ..VolumeStatus::default()
         });
         let mut outage = Outage::default();
-        if is_disk_away {
-            let mut disks = fixture.state.disks.keys();
-            let disk = disks.find(|&&disk| fixture.state.volumes["v"].is_on(|other| other == disk));
-            outage.away.insert(*disk.unwrap(), String::new());
+        let mut disks = fixture.state.disks.keys().copied();
+        let disk = disks.find(|&disk| fixture.state.volumes["v"].is_on(|other| other == disk));
+        match reach {
+            Reach::Online => {}
+            Reach::Uncertain => {
+                outage
+                    .uncertain
+                    .insert(disk.unwrap(), "its node is silent".into());
+            }
+            Reach::Away => {
+                outage.away.insert(disk.unwrap(), String::new());
+            }
         }
         inherit_states(&fixture.state, &outage, statuses.iter_mut().collect());
         statuses
@@ -119,28 +136,29 @@ mod tests {
                 ["degraded", "offline", "unavailable"],
             ),
         ] {
-            assert_eq!(inherited(reported, false).map(|status| status.state), expected);
+            assert_eq!(
+                inherited(reported, Reach::Online).map(|status| status.state),
+                expected
+            );
         }
-        let causes = inherited(["healing", "degraded", "healthy"], false).map(|status| status.degraded_base);
+        let causes =
+            inherited(["healing", "degraded", "healthy"], Reach::Online).map(|status| status.degraded_base);
         assert_eq!(causes, [None, None, Some("clone".into())]);
     }
 
     #[test]
     fn a_base_without_an_owner_is_judged_by_its_disks() {
         for base in ["offline", "attaching", "unavailable"] {
-            let clone = |is_disk_away| {
-                inherited([base, "healthy", "healthy"], is_disk_away)[1]
-                    .state
-                    .clone()
-            };
-            assert_eq!([false, true].map(clone), ["healthy", "degraded"], "{base}");
+            let clone = |reach| inherited([base, "healthy", "healthy"], reach)[1].state.clone();
+            let states = [Reach::Online, Reach::Uncertain, Reach::Away].map(clone);
+            assert_eq!(states, ["healthy", "degraded", "degraded"], "{base}");
         }
     }
 
     #[test]
     fn a_clone_survives_no_more_failures_than_its_bases() {
         let survives = |base| {
-            let [.., nested] = inherited([base, "healthy", "healthy"], false);
+            let [.., nested] = inherited([base, "healthy", "healthy"], Reach::Online);
             nested.layout.unwrap().survives
         };
         assert_eq!(["healthy", "healing", "degraded"].map(survives), [2, 1, 0]);

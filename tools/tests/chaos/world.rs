@@ -230,7 +230,7 @@ impl World {
         let unhealthy = |w: &World| {
             Vec::from_iter(
                 each(&w.status["volumes"])
-                    .filter(|volume| volume["state"] != "healthy" && volume["degraded_base"].is_null())
+                    .filter(|volume| volume["state"] != "healthy")
                     .cloned(),
             )
         };
@@ -240,7 +240,9 @@ impl World {
         // A column's rebuild cannot tell a torn stripe from a rotten one, and waits for the old disk of that column.
         let lacks_columns = |volume: &Value| volume["coded"]["columns_unbuilt"].as_u64() > Some(0);
         let has_cause = self.site.has_crashed && self.site.has_lost_disk;
-        let may_wait = has_cause && has_copies(self) && unhealthy(self).iter().all(lacks_columns);
+        // A clone waits with its base, which is judged by itself.
+        let is_excused = |volume: &Value| lacks_columns(volume) || !volume["degraded_base"].is_null();
+        let may_wait = has_cause && has_copies(self) && unhealthy(self).iter().all(is_excused);
         assert!(may_wait, "everything heals: not within {TIMEOUT:?}");
         eprintln!("a column's rebuild may be waiting for its old disk");
         let time = Duration::from_millis(Limits::default().away_ms);
